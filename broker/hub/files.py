@@ -182,7 +182,7 @@ class FileSearch:
         """Answer with the topics whose newest file is from before an unaccepted loss, and with the other subscribed
         ones whose last value is withheld."""
         if not names:
-            states = self._topics.values() if self._losses.is_withholding else ()
+            states = self._topics.values()
             subscribed = (one for one in states if one.fan_out_set.members() or one.gossip_subscribers or one.lagging)
             values = {one.topic for one in subscribed if one.stored and self._losses.withholds(one.stored)}
             lists = {"topics": found, "values": values.difference(found)}

@@ -170,7 +170,7 @@ def test_by_default_commits_go_on_some_time_after_the_last_replica_is_gone(
         replica.kill()
     eventually(lambda: not online(server))
     monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", 0.2)
-    with pytest.raises(StoreError, match="0 of the 1 required"):
+    with pytest.raises(StoreError, match=r"0 of the [12] required"):  # both, until the sentinel backs the primary
         store.commit(appending(*RUNS))
     monkeypatch.setattr(f"{REPLICAS}.FAILOVER_TIME", 0.1)
     monkeypatch.setattr(f"{COMMITS}.REPLICATION_TIMEOUT", TIMEOUT)  # until the sentinel has backed the primary again

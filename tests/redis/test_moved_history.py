@@ -152,6 +152,7 @@ async def test_a_second_move_of_one_file_counts_as_a_restore(server, tmp_path):
     assert not (await move(history.data, server.url)).loss
     assert (await move(history.data, f"{server.url}/1")).loss
     for url in (f"{server.url}/1", server.url):  # each lacks what the hub has stored in the other
+        (history.data / "redis.commit").unlink(missing_ok=True)  # which gives up the store that the hub had before
         async with running(history.data, url) as admin:
             assert {verdict for _, verdict in (await history.results(admin)).values()} == {"unknown"}
 

@@ -222,6 +222,7 @@ async def test_after_a_loss_in_redis_receipts_are_partial_also_at_a_later_hub(hu
     await hubs.stop(first)
     with RedisServer(tmp_path / "empty", *DURABLE) as empty:
         store = {"engine": empty.url}
+        (tmp_path / "data" / "redis.commit").unlink()  # which gives up the first store
         await hubs.stop(await hubs.start(data=tmp_path / "data", store=store))
         later = await hubs.start(store=store, **ADMINS)
         assert (await delivered(later)).partial == "restored"

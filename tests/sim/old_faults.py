@@ -107,11 +107,11 @@ def an_unanswered_first_subscribe_counts_as_confirmed(patch: pytest.MonkeyPatch)
     """The connection breaks before the hub's first reply, and the subscription then asks for the whole history."""
     original, subscribed = Handshake.subscribe_position, set[Handshake[Any]]()
 
-    def subscribe_position(self: Handshake[Any], *, exact: bool = False) -> tuple[Any, bool]:
+    def subscribe_position(self: Handshake[Any], **how: bool) -> tuple[Any, bool]:
         if self in subscribed and not self.has_start:
             return "start", False
         subscribed.add(self)
-        return original(self, exact=exact)
+        return original(self, **how)
 
     patch.setattr(Handshake, "subscribe_position", subscribe_position)
 

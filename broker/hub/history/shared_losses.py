@@ -107,8 +107,9 @@ class SharedLosses(Losses):
         self._follow_head()
         if RESTORE_RECORD in records:
             self.restore = self._read_restore()
-            for listener in self._listeners if self.is_withholding else ():
-                listener.on_restored()
+            if self.is_withholding:
+                for listener in self._listeners:
+                    listener.on_restored()
         if ACCEPTED_LOSS in records:
             self._set_accepted(float(self._store.record(ACCEPTED_LOSS) or 0))
         for key in [key for key in records if key[0] == TOMBSTONE_RECORDS]:

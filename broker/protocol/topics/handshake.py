@@ -281,7 +281,7 @@ class Handshake(Generic[T]):
             unsure=bool(self.lasting_reason),
         )
 
-    def subscribe_position(self, *, exact: bool = False) -> tuple[Any, bool]:
+    def subscribe_position(self, *, exact: bool = False, settle: bool = False) -> tuple[Any, bool]:
         """Return where the hub should start or resume this subscription, as the ``since`` and ``again`` fields of a
         subscribe request.
 
@@ -290,6 +290,7 @@ class Handshake(Generic[T]):
         resume also carries the sequence numbers reached in topics that arrive by gossip, because the hub does not see
         what was received there, and in those of an unfinished replay, which lie before the watermark. A start at
         the last values treats every gap so, to get it in the hub's order. With ``exact`` it carries all topics'.
+        A ``settle`` leaves out the replay's, which goes on: they would make the hub list every departed publisher.
         """
         if self.has_start:
             watermarks = self.watermarks
@@ -299,7 +300,7 @@ class Handshake(Generic[T]):
             if self._sequences.is_abridged:
                 watermarks[COMPACT_KEY] = COMPACT_KEY, 1
             unfinished = self._sequences.topics_with_gaps if self.since == "last" else self._sequences.replayed_topics
-            topics = None if exact else {*self._gossip_topics, *unfinished()}
+            topics = None if exact else {*self._gossip_topics, *(() if settle else unfinished())}
             positions = self._sequences.positions(topics=topics)
             return {**positions, WATERMARKS_KEY: watermarks}, True
         if isinstance(self.since, StartTime):

@@ -68,7 +68,8 @@ async def test_a_long_downtime_counts_once_hubs_have_run_for_a_day(start_hub, ma
         worked.append(0.4 * TRUSTED_AFTER)
         await retention_has_run(hub)
         await until(lambda: MetricValues(hub)("store_removed_total", why="age") == 2)
-        assert MetricValues(hub)("store_clock_jumped") == 0
+        # The rig leaves the date of Redis as it is, and the hub reports that difference too.
+        assert MetricValues(hub)("store_clock_jumped") == (hub.config.store.engine != "sqlite")
 
 
 @pytest.mark.slow
