@@ -56,17 +56,17 @@ async def test_positions_from_the_lost_history_skip_no_new_event(site):
     await site.publish("config.a", "a1")
     site.copy()
     await site.restart()
+    for _ in range(4):
+        await site.publish("config.a", "lost")
+        await site.last()  # which advances the watermark
     async with site.connect() as spoke, spoke.subscribe("config.*") as events:
-        for _ in range(3):
-            await site.publish("config.a", "lost")
-            await take(events, 1)
-            await events.settle(TIMEOUT)
+        await events.settle(TIMEOUT)
         positions = events.positions()
     await site.witness()
     await site.restore()
     for number in range(5):
         await site.publish("config.b", number)
-        await site.last()  # which advances the watermark
+        await site.last()
     await site.accept()
     async with site.connect() as spoke, spoke.subscribe("config.*", since=positions) as events:
         assert await events.settle(TIMEOUT) == "unknown"
