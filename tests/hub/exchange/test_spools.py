@@ -210,8 +210,7 @@ async def test_a_spool_gives_way_before_the_disk_is_full_for_the_store(fleet, mo
     assert spooled(fleet)
     usage = shutil.disk_usage(fleet.directory)._replace(free=fleet.hub.config.store.free_bytes + spool.DISK_MARGIN - 1)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-    await until(lambda: not spooled(fleet))
-    assert "deletes its spools" in caplog.text
+    await until(lambda: not spooled(fleet) and "deletes its spools" in caplog.text)  # a thread may delete them first
     await download(fleet)
     assert not spooled(fleet)
 
