@@ -18,13 +18,15 @@ from aiohttp import web
 from broker import Event, Hub, HubConfig, Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.protocol.ticket import Ticket
+from broker.protocol.timeouts import ProgressTimeout
 from broker.protocol.wire import CloseCode
 from broker.runtime.ffi import attach
 from broker.spoke import Subscription
-from broker.spoke.ending import SHORT_TIMEOUT
 
 TIMEOUT = 20.0
 """Seconds after which a waiting test fails. The value is generous, because the machine may be busy."""
+SHORT_TIMEOUT = ProgressTimeout(3.0)
+"""A ``leave_timeout`` for spokes that may end without their hub. The last release must be able to import this rig."""
 
 POLL_INTERVAL = 0.005
 
