@@ -242,8 +242,7 @@ async def test_an_invalid_announcement_closes_no_other_connection() -> None:
 async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         many = [sub.subscribe(f"t.{number}") for number in range(10_000)]
-        for one in many:
-            await one.__aenter__()
+        await asyncio.gather(*(one.__aenter__() for one in many))  # in turn, each answer would visit all before it
         await sub.call("hub.spokes")
         assert len(hub.router.subscriptions) == 10_000
         async with sub.subscribe("one.more") as refused:
