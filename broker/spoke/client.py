@@ -56,7 +56,7 @@ class _LoopThread:
         self._clean_up = clean_up
         self._error: BaseException | None = None
         self.failure: BrokerError | None = None
-        """What the clean-up has raised."""
+        """The error that the client's clean-up has raised, if any."""
         self._loop = asyncio.SelectorEventLoop()
         self._stopping = asyncio.Event()
         self._running = threading.Event()

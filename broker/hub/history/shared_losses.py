@@ -74,11 +74,14 @@ class SharedLosses(Losses):
         head = self._store.log_head
         self.floor = head.floor
         self.numbering = head.numbering
-        self._trusted_from, self._last_loss, self._lost_through = head.lost_offset, store.last_loss, head.lost - 1
+        self._trusted_from = head.lost_offset
+        self._last_loss = store.last_loss
+        self._lost_through = head.lost - 1
         self._forgotten_through = max(self._forgotten_through, head.forgot, self._lost_through)
         if self._eras is store.eras:
             return
-        self._eras, self.incarnation = store.eras, store.eras[-1].id
+        self._eras = store.eras
+        self.incarnation = store.eras[-1].id
         self._era_indexes = {era.id: at for at, era in enumerate(store.eras)}
         ended = [Ended(_number(era.id), after.offset, after.offset, era.rules) for era, after in pairwise(store.eras)]
         self._incarnations = Incarnations(head.id, _number(self.incarnation), store.rules, ended)

@@ -63,7 +63,7 @@ class ReplicationStatus(NamedTuple):
 
 
 class _Sentinels(Protocol):
-    """What `broker.redis.sentinel.Sentinels` knows of a possible failover."""
+    """The sentinels' knowledge of a possible failover, as `broker.redis.sentinel.Sentinels` provides it."""
 
     priorities: list[int]
 

@@ -61,7 +61,7 @@ OVERDRAFT_EVENTS: Final = MAX_UNACKED_EVENTS
 OVERDRAFT_BYTES: Final = MAX_UNACKED_TOPIC_BYTES
 """The most by which a topic exceeds its rule's limits in an overdraft: what one publisher can have on its way."""
 OVERDRAFT_SHARE: Final = 0.05
-"""The same for the protected topics' part of the store, as a share of that part."""
+"""The most by which an overdraft exceeds the protected topics' part of the store, as a share of that part."""
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.005, 0.2
 """Bounds on the seconds between attempts to release held events. The interval doubles while none can be released."""
 NOTICE_DELAY: Final = 0.25

@@ -227,7 +227,7 @@ class Receiver:
             kept = "; what has arrived is kept for the next attempt" if self._target.parts else ""
             message = f"no file of {self._topic} was installed at {self._path} in {timeout:g} s{kept}"
             self._status.on_unavailable(message)
-            if self._hindrance and self._goal and self._is_whole(self._goal) and self._awaits_installer(self._goal):
+            if self._hindrance and self._is_ready_to_install():
                 message += f"; the installer has waited, because {self._hindrance}"
             if self._goal and self._status.is_postponed(self._goal):  # a later start may install it, as from cron
                 message += f"; the installer has postponed it: {self._status.receipt.error}"
@@ -475,10 +475,14 @@ class Receiver:
     def _awaits_installer(self, transfer: Transfer) -> bool:
         return self._installer is not None and self._attempted != _origin(transfer)
 
+    def _is_ready_to_install(self) -> bool:
+        """Return whether the goal has arrived whole, and its installer has yet to run."""
+        goal = self._goal
+        return goal is not None and self._awaits_installer(goal) and self._is_whole(goal)
+
     def _is_unconfirmed(self, files: FileList) -> bool:
         """Return whether the goal is ready for the path and the installer, but the hub asks installers to wait."""
-        goal = self._goal
-        return bool(files.unconfirmed_for and goal and self._awaits_installer(goal) and self._is_whole(goal))
+        return bool(files.unconfirmed_for) and self._is_ready_to_install()
 
     def _has_failed_at(self, transfer: Transfer) -> bool:
         """Return whether the installer has failed or begun a reboot for a file, which its download must not hide."""
