@@ -242,7 +242,8 @@ async def test_an_invalid_announcement_closes_no_other_connection() -> None:
 async def test_ten_thousand_subscriptions_in_one_spoke_and_no_more() -> None:
     async with a_hub() as hub, spokes(hub.ticket, "pub", "sub") as (pub, sub):
         many = [sub.subscribe(f"t.{number}") for number in range(10_000)]
-        await asyncio.gather(*(one.__aenter__() for one in many))  # in turn, each answer would visit all before it
+        for one in many:
+            await one.__aenter__()
         await sub.call("hub.spokes")
         assert len(hub.router.subscriptions) == 10_000
         async with sub.subscribe("one.more") as refused:
@@ -314,7 +315,7 @@ async def test_closing_a_spoke_wakes_its_waiting_tasks() -> None:
                 asyncio.create_task(one) for one in (pub.publish("a", "x"), pub.flush(None), anext(events, "the end"))
             ]
             await asyncio.sleep(0)
-            await pub.close()
+            await pub.close(0)
             for task in tasks[:2]:
                 with pytest.raises(Closed):
                     await asyncio.wait_for(task, TIMEOUT)
