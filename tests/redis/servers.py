@@ -13,6 +13,8 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import redis
 
+from tests.ports import free_port
+
 PROGRAM = os.environ.get("REDIS_SERVER", "redis-server")
 """The server program, also for sentinels. The variable can name another, such as ``valkey-server``."""
 PASSWORD = "open-sesame"
@@ -44,6 +46,8 @@ class RedisServer:
             shutil.rmtree(self.folder)
         self.folder.mkdir(exist_ok=True)
         lines = ["bind 127.0.0.1", f"port {self.port}", f"requirepass {PASSWORD}", "logfile log", *self._settings]
+        if "cluster-enabled yes" in lines:  # its default, the port plus 10,000, may be in use or beyond 65,535
+            lines.append(f"cluster-port {free_port()}")
         own = [] if self._sentinel else ['save ""', f"masterauth {PASSWORD}", "repl-diskless-sync-delay 0"]
         (self.folder / "redis.conf").write_text("\n".join([*lines, *own, ""]))
         command = [PROGRAM, "redis.conf", *["--sentinel"] * self._sentinel]

@@ -85,7 +85,7 @@ async def test_a_command_may_take_longer_than_the_timeout_while_it_makes_progres
 
 @pytest.mark.parametrize("command", [script("return 1", ["a", "b"]), ("GET", "a")])
 async def test_redis_cluster_is_named_as_unsupported(tmp_path, command):
-    with RedisServer(tmp_path / "redis", "cluster-enabled yes", "cluster-port 0") as server:
+    with RedisServer(tmp_path / "redis", "cluster-enabled yes") as server:
         async with aclosing(Server(server.url)) as client:
             with pytest.raises(RedisFails, match="Redis Cluster is not supported") as caught:
                 await client.execute(command)

@@ -171,7 +171,7 @@ def test_a_server_that_hides_its_replicas_is_refused(opened, server):
 
 
 def test_a_redis_cluster_with_one_shard_is_named_as_unsupported(opened, tmp_path):
-    with RedisServer(tmp_path / "shard", *DURABLE, "cluster-enabled yes", "cluster-port 0") as server:
+    with RedisServer(tmp_path / "shard", *DURABLE, "cluster-enabled yes") as server:
         server.client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
         eventually(lambda: server.client.cluster("INFO")["cluster_state"] == "ok")
         with pytest.raises(StoreError, match="Redis Cluster is not supported"):

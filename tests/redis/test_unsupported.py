@@ -14,7 +14,7 @@ from tests.rig import a_hub
 
 pytestmark = pytest.mark.system
 
-CLUSTER = "cluster-enabled yes", "cluster-port 0"
+CLUSTER = ("cluster-enabled yes",)
 
 
 async def refusal(url, command):

@@ -64,6 +64,7 @@ async def test_a_damaged_compressed_batch_is_counted_and_repaired() -> None:
             publisher.swarms[TOPIC].relay(message)
         asked = await publisher.receive("topic.repair")
         assert (asked["from"], asked["to"]) == (2, 2)
+        await until(lambda: spoke.gossip_counts()["repairs_wanted"])  # an event that comes sooner was only late
         publisher.send_frames(frames[1])
         await reader.expect([1, 2, 3])
         assert await reader.events.settle(TIMEOUT) == "repaired(1)"
