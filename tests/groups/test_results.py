@@ -9,10 +9,10 @@ import pytest
 
 from broker import Client, connect
 from broker.errors import AccessDenied, CallTimeout
-from broker.hub.topics import holding
+from broker.protocol.topics.publication import MAX_UNACKED_EVENTS
 from broker.runtime import owner_loop
 from broker.spoke.groups import subscription
-from broker.spoke.topics import deferred, publisher
+from broker.spoke.topics import deferred
 from tests.groups.rig import handle, idle, join, publish, row, stage, working
 from tests.rig import FAST, TIMEOUT, MetricValues, cut, details, take, until
 
@@ -299,7 +299,7 @@ async def test_a_handler_that_has_caught_the_refusal_decides_itself():
 
 
 @pytest.mark.parametrize("confirm", [False, True])
-async def test_a_handler_publishes_to_its_own_full_topic(tmp_path, caplog, confirm):
+async def test_a_handler_publishes_to_its_own_full_topic(tmp_path, confirm):
     async def work(event):
         for _ in range(2 if event.detail else 0):
             await app.publish("jobs", event.detail - 1, confirm=confirm)
@@ -310,7 +310,6 @@ async def test_a_handler_publishes_to_its_own_full_topic(tmp_path, caplog, confi
         await publish(admin, [3])
         await until(lambda: len(done) == 15)
         await idle(hub)
-    assert "before the hub" not in caplog.text
 
 
 async def test_a_blocking_loop_publishes_to_its_own_full_topic():
@@ -352,19 +351,30 @@ async def test_a_result_behind_a_waiting_job_of_its_key_is_stored():
 
 
 @pytest.mark.slow
-async def test_a_group_goes_on_when_its_own_topic_has_no_more_room(monkeypatch, caplog):
-    async def work(event):
-        if event.detail:
-            await app.publish("jobs", event.detail - 1)
-        done.append(event.detail)
+async def test_a_job_stores_more_in_its_own_full_topic_than_a_send_buffer_holds():
+    async with stage(topics=limited(jobs=1)) as (hub, admin), admin.subscribe("jobs", group="w") as events:
+        await publish(admin, ["first"])
+        job = await anext(events)
+        for number in range(count := 2 * MAX_UNACKED_EVENTS + 1):
+            await admin.publish("jobs", number, timeout=TIMEOUT)
+        await job.ack(TIMEOUT)
+        assert hub.router.store.topics["jobs"].stored == 1 + count
 
-    monkeypatch.setattr(holding, "OVERDRAFT_EVENTS", 0)
-    monkeypatch.setattr(publisher, "OVERDRAFT_TIMEOUT", 0.05)
-    done = []
-    async with stage(topics=limited(jobs=1)) as (hub, admin), working(hub, work) as app:
-        await publish(admin, [2])
-        await until(lambda: done == [2, 1, 0])
-    assert caplog.text.count("before the hub") == 1
+
+async def test_a_publisher_that_may_join_no_group_cannot_lift_a_rules_limit():
+    access = {"default": ["till"], "scopes": {"till": {"publish": ["jobs"], "subscribe": ["jobs"]}}}
+    async with (
+        stage(topics=limited(jobs=1), access=access) as (hub, admin),
+        connect(hub.ticket, leave_timeout=0) as till,
+        admin.subscribe("jobs", group="w") as events,
+    ):
+        await publish(admin, ["first"])
+        await anext(events)
+        await till.publish("jobs", "sent as a result of that job")
+        await until(lambda: MetricValues(hub)("store_blocked_publishers"))
+        with pytest.raises(CallTimeout):
+            await till.flush(0.1)
+        assert hub.router.store.topics["jobs"].next == 1
 
 
 @pytest.mark.slow

@@ -6,8 +6,8 @@ later event of the same connection is held too if it has the topic or the orderi
 Held events are released in order once there is capacity, and forgotten with their connection.
 
 A consumer group's job is acknowledged only after the events that it has published, and only that makes room. So their
-publisher can ask for an *overdraft*, with which held events exceed limits by a bounded amount: those that all protected
-topics share and, if the job's own group reads the topic, those of its rule.
+publisher can ask for an *overdraft*, with which held events slightly exceed the share of all protected topics. If the
+job's own group reads the topic, the limits of its rule do not hold them at all: nobody else could make room there.
 
 Beyond a memory limit the events are discarded instead. Their publisher still has them, and is asked to send them again
 when there is capacity: with ``topic.rewind`` or, if it does not support that, by closing its connection.
@@ -39,7 +39,7 @@ from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
 from broker.protocol.messages import FlushMessage, RewindMessage
 from broker.protocol.topics.patterns import check_topic
-from broker.protocol.topics.publication import FULL_OF_WORK, MAX_UNACKED_EVENTS, MAX_UNACKED_TOPIC_BYTES
+from broker.protocol.topics.publication import FULL_OF_WORK
 from broker.protocol.wire import REWIND, CloseCode
 from broker.runtime.clock import Clock
 
@@ -57,9 +57,6 @@ EVENT_OVERHEAD: Final = 256
 MAX_BLOCKED: Final = 10_000
 """The most topics and keys that are noted for one connection's discarded events. Beyond that, all its events on stored
 topics wait."""
-OVERDRAFT_EVENTS: Final = MAX_UNACKED_EVENTS
-OVERDRAFT_BYTES: Final = MAX_UNACKED_TOPIC_BYTES
-"""The most by which a topic exceeds its rule's limits in an overdraft: what one publisher can have on its way."""
 OVERDRAFT_SHARE: Final = 0.05
 """The most by which an overdraft exceeds the protected topics' part of the store, as a share of that part."""
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.005, 0.2
@@ -263,15 +260,15 @@ class Holding(Component, Collector):
             max_topics = self._store.limits.most_topics
             is_full = len(consumption.protected) >= max_topics and not consumption.find_finished(protected=True)
             return f"{max_topics} such topics have unacknowledged events (topics.max_topics)" if is_full else ""
+        if overdraft is _Overdraft.OWN:
+            return ""
         stored = self._store.topics[topic]
         policy = stored.policy
-        max_events = policy.events and policy.events + (OVERDRAFT_EVENTS if overdraft is _Overdraft.OWN else 0)
-        max_bytes = policy.bytes and policy.bytes + (OVERDRAFT_BYTES if overdraft is _Overdraft.OWN else 0)
-        if 0 < max_events <= stored.next - stored.first and max_events <= (
+        if 0 < policy.events <= stored.next - stored.first and policy.events <= (
             stored.next - consumption.first_needed(stored)
         ):
             return f"its backlog has reached the rule's limit of {policy.events} events (topics.retention)"
-        if 0 < max_bytes <= stored.size + stored.tail.bytes_from(stored.stored) and (
+        if 0 < policy.bytes <= stored.size + stored.tail.bytes_from(stored.stored) and (
             consumption.first_needed(stored) < stored.next
         ):
             return f"its backlog has reached the rule's limit of {policy.bytes} bytes (topics.retention)"
@@ -347,7 +344,9 @@ class Holding(Component, Collector):
     def _allow_overdraft(self, session: Session, message: FlushMessage) -> None:
         if (queue := self._queues.get(session.peer)) is None:
             return
-        for overdraft, topics in ((_Overdraft.SHARED, message.results), (_Overdraft.OWN, message.own)):
+        # Only a worker may lift a rule's limit, or any publisher could fill the share of all protected topics.
+        own = _Overdraft.OWN if session.permissions.may_any("consume") else _Overdraft.SHARED
+        for overdraft, topics in ((_Overdraft.SHARED, message.results), (own, message.own)):
             for topic in filter(queue.is_waiting, topics or ()):
                 if queue.overdrawn.get(topic, _Overdraft.NONE) < overdraft:
                     queue.overdrawn[topic] = overdraft

@@ -162,6 +162,10 @@ class Permissions:
             found = known[name] = contains(self._patterns[action], name)
         return found
 
+    def may_any(self, action: Action) -> bool:
+        """Return whether the action is allowed on anything."""
+        return self.everything or bool(self._patterns[action])
+
     def same_as(self, other: Permissions) -> bool:
         """Return whether ``other`` has the same scope names and recorded name, and the same patterns in any order."""
         if (self.scopes, self.everything, self.name) != (other.scopes, other.everything, other.name):

@@ -54,7 +54,7 @@ class TopicResults(Protocol):
     def failure(self) -> BrokerError | None:
         """Return why the hub does not get the events, if that is known."""
 
-    def wait(self, results: Results) -> Awaitable[bool]:
+    def wait(self, results: Results) -> Awaitable[None]:
         """Do what `Results.wait` does for these events."""
 
 
@@ -95,11 +95,9 @@ class Results:
         """Forget the refused events of some topics. The job's own code has got the error, and decides what it means."""
         self.topics = {key: one for key, one in self.topics.items() if not (one.topic in topics and one.failure())}
 
-    async def wait(self) -> bool:
+    async def wait(self) -> None:
         """Wait until the hub has acknowledged the events.
 
-        Returns:
-            False if it has not, because it has no room for some until the group acknowledges its jobs.
         Raises:
             BrokerError: An event was refused or given up, or its spoke was closed.
         """
@@ -107,7 +105,5 @@ class Results:
             await self.wait_queued()
         if self.failure is not None:
             raise self.failure
-        is_stored = True
         for events in list(self.topics.values()):
-            is_stored &= await events.wait(self)
-        return is_stored
+            await events.wait(self)
