@@ -79,6 +79,12 @@ def restarted(start: str | None = "start") -> RowBuilder:
     return builder("positions", reader="r1", positions={}).got(4, 4, "r1").subscribed("r2", start, after="r1")
 
 
+def resumed_after_restore(positions: dict[str, Any], lost: tuple[int, int]) -> RowBuilder:
+    """Return rows in which a subscriber has read five events, of which a restore keeps three, and is resumed."""
+    builder = RowBuilder().subscribed("r1").restored().got(1, 5, "r1")("positions", reader="r1", positions=positions)
+    return builder.subscribed("r2", after="r1").ended("lost", lost, name="r2")
+
+
 RESTORED = "the hub lacks part of its history: it was restarted or restored"
 VALID = {
     "a restore without a witness": RowBuilder().restored().subscribed().got(1, 3).ended("complete"),
@@ -92,6 +98,7 @@ VALID = {
         .subscribed("r2", after="r1")
         .ended("complete", name="r2")
     ),
+    "positions do not show what was read of a lost history": resumed_after_restore({}, (4, 5)),
     "all came": RowBuilder().published(1, 5).subscribed().got(1, 5).ended("complete"),
     "the rest is reported lost": RowBuilder().published(1, 5).subscribed().got(3, 5).ended("lost([1,2])", (1, 2)),
     "the rest is still to come": RowBuilder().published(1, 5).subscribed().got(1, 3).ended("pending"),
@@ -177,6 +184,10 @@ INVALID = {
     "reports events read before resuming as lost: storm.a of author/epoc [1,3]": restarted()
     .got(4, 5, "r2")
     .ended("lost([1,3])", (1, 3), name="r2"),
+    "before resuming as lost: storm.a of author/epoc [3,3]": resumed_after_restore({}, (3, 5)),
+    "before resuming as lost: storm.a of author/epoc [4,4]": (
+        resumed_after_restore({TOPIC: {AUTHOR: [EPOCH, 4]}}, (4, 5))
+    ),
     "reports unpublished events: storm.a of author/epoc [6,6]": (
         RowBuilder().published(1, 5).subscribed().got(1, 5).ended("lost([6,6])", (6, 6))
     ),

@@ -7,7 +7,9 @@ must not arrive.
 
 A restore from an unmarked copy (restores.py) excuses a ``complete`` without the events that it may have removed only if
 no witness has returned. Nor are they due to a subscription that resumes from positions which were saved after the
-restore. A hub that has lost nothing must not say that it was restored.
+restore. A subscription may report them as lost even if its predecessor had read them, unless its positions say so: they
+leave out finished sequences, and the watermark that stood for those belongs to the lost history. A hub that has lost
+nothing must not say that it was restored.
 """
 
 from __future__ import annotations
@@ -89,6 +91,8 @@ class SubscriptionRecord:
     """The newest event read and the lost events of each sequence, when the positions were last saved."""
     passed: dict[Key, int] = field(default_factory=dict)
     """The highest saved position of each sequence."""
+    named: dict[Key, int] = field(default_factory=dict)
+    """The positions that were saved last."""
     unsure: float = 0.0
     """Time up to which events may be missing, because the verdict was ``unknown`` when the positions were saved."""
     saved_at: float = 0.0
@@ -281,10 +285,11 @@ class _Checker:
     def _on_positions(self, row: Row) -> None:
         record = self._records[row["reader"]]
         record.saved, record.saved_at = (dict(record.newest), record.lost), row["at"]
+        record.named = {}
         for topic, publishers in row["positions"].items():
             for publisher, (epoch, seq) in publishers.items():
                 key = topic, publisher.partition("/")[0], epoch
-                record.passed[key] = max(seq, record.passed.get(key, 0))
+                record.named[key], record.passed[key] = seq, max(seq, record.passed.get(key, 0))
         if record.status == "unknown":
             record.unsure = row["at"] if self._evicts_topics else self._last_kill
 
@@ -317,8 +322,9 @@ class _Checker:
         newest = one.newest + self._unrecorded[key[:2]] if record.covers(key[0]) else 0
         yield "reports unpublished events", {seq for seq in got | lost if seq > newest}
         yield "reports delivered events as lost", both if len(both := got & lost) > record.merged else set()
-        if self._epochs[key[:2]] == 1:  # positions omit older epochs that a watermark covers
-            yield "reports events read before resuming as lost", lost & record.read_before(key)
+        if record.previous and self._epochs[key[:2]] == 1:  # positions omit older epochs that a watermark covers
+            unknowable = {seq for seq in self._removed_by_restore(one) if seq > record.previous.named.get(key, 0)}
+            yield "reports events read before resuming as lost", (lost & record.read_before(key)) - unknowable
         if (
             record.policy == "block"
             and self._topics[key[0]] <= self._ring_events
@@ -372,8 +378,15 @@ class _Checker:
         restore = self._restore
         assert record.ended is not None
         if restore.is_hidden(record.ended["at"]) or (record.previous and record.previous.saved_at > restore.at):
-            return set(range(one.acknowledged_by(restore.backed_up) + 1, one.last_before(restore.at) + 1))
+            return self._removed_by_restore(one)
         return set()
+
+    def _removed_by_restore(self, one: Sequence) -> set[int]:
+        """Return the events of a sequence that the restored copy may lack."""
+        restore = self._restore
+        if restore.at == NEVER:
+            return set()
+        return set(range(one.acknowledged_by(restore.backed_up) + 1, one.last_before(restore.at) + 1))
 
 
 def _numbers(ranges: list[list[Any]]) -> dict[Key, set[int]]:
