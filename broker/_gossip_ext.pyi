@@ -10,7 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, final
 
 __all__ = [
-    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FAILED", "FRAMES", "HEAD", "LAGGED", "NEIGHBOUR",
+    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FAILED", "FRAMES", "HEAD", "HUB_BATCH",
+    "NEIGHBOUR",
     "OPENED", "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group",
     "Overview", "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "compress_upload", "decode_pieces",
     "decompress", "drive", "end_batch", "event_hash", "fingerprints", "forget", "generate_secret", "hash_pieces",
@@ -37,8 +38,8 @@ BATCH: Final[int]  # (BATCH, swarm: int, author: str, epoch: str, first_seq: int
 # (size, event_hash) in place of any that is too large and must be fetched by stream. In a swarm joined with
 # ``events="parts"`` it is a codec.Parts if all events can be split, and with ``events="count"`` their number if none is
 # a reference.
+HUB_BATCH: Final[int]  # the same for a batch that a hub has signed on its publisher's behalf
 HEAD: Final[int]  # (HEAD, swarm: int, author: str, epoch: str, seq: int) a publisher's latest sequence number
-LAGGED: Final[int]  # (LAGGED, swarm: int) the program fell behind, and an unknown set of batches was dropped
 SWARM_DRAINED: Final[int]  # (SWARM_DRAINED, swarm: int) a swarm that refused a publish has capacity again
 FAILED: Final[int]  # (FAILED, reason: str) the endpoint has failed, and must be closed; see Endpoint.failure
 
@@ -619,7 +620,7 @@ class Endpoint:
             hubs: The NodeIds that may publish and sign on behalf of other publishers. An endpoint that is among them
                 compresses what it sends.
             authors: The other NodeIds that may publish; None allows all.
-            inbox_bytes: The limit on received, undrained bytes. Beyond it batches are dropped and LAGGED arrives.
+            inbox_bytes: The limit on received, undrained bytes. Beyond it batches are dropped, and counted as lagged.
             keep_bytes: The size of the cache of recent signed batches, for :meth:`Swarm.batches`.
             events: The form of the events in BATCH items.
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from broker import _gossip_ext as ext
@@ -66,18 +67,18 @@ class SwarmHandler(Protocol):
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         """Handle a gossip neighbour that has connected (``up``) or disconnected."""
 
-    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any) -> None:
+    def gossiped(
+        self, swarm: int, author: str, epoch: str, first_seq: int, events: Any, *, by_hub: bool = False
+    ) -> None:
         """Handle a batch of one publisher's consecutive events that arrived by gossip and has been verified.
 
         ``events`` is normally a list of their frames. Depending on how the swarm was joined, it can instead be their
-        payloads and extra metadata as one JSON list (``codec.Parts``), or only their number.
+        payloads and extra metadata as one JSON list (``codec.Parts``), or only their number. ``by_hub`` means that a
+        hub has signed the batch on its publisher's behalf.
         """
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         """Handle a signed gossip message that announces the sequence number of a publisher's newest event."""
-
-    def lagged(self, swarm: int) -> None:
-        """Handle a receive queue overflow, in which an unknown set of gossip messages was dropped."""
 
     def swarm_drained(self, swarm: int) -> None:
         """Resume publishing to a swarm whose full send queue has capacity again."""
@@ -135,8 +136,8 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
         methods |= {
             ext.NEIGHBOUR: swarms.neighbour,
             ext.BATCH: swarms.gossiped,
+            ext.HUB_BATCH: partial(swarms.gossiped, by_hub=True),
             ext.HEAD: swarms.headed,
-            ext.LAGGED: swarms.lagged,
             ext.SWARM_DRAINED: swarms.swarm_drained,
         }
 

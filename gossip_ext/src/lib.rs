@@ -97,7 +97,7 @@ mod _gossip_ext {
     #[pymodule_export]
     const HEAD: u8 = inbox::HEAD;
     #[pymodule_export]
-    const LAGGED: u8 = inbox::LAGGED;
+    const HUB_BATCH: u8 = inbox::HUB_BATCH;
     #[pymodule_export]
     const SWARM_DRAINED: u8 = inbox::SWARM_DRAINED;
     #[pymodule_export]

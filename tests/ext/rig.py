@@ -10,7 +10,7 @@ from typing import NamedTuple
 from broker import _gossip_ext as ext
 from broker.monitoring.swarms import BAD_BATCH_REASONS
 from broker.protocol.codec import encode
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from broker.protocol.topics.publication import Publication, PublicationLimits
 from tests.ext.pair import Node, node, wait_until
 from tests.ext.swarms import ID, introduce_peers, join

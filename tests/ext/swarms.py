@@ -9,7 +9,7 @@ from itertools import groupby
 from typing import Any
 
 from broker import _gossip_ext as ext
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from tests.ext.pair import TIMEOUT, Node, hub, wait_until
 
 MESSAGE_BYTES = 4096

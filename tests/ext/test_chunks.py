@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from tests.ext import swarms
 from tests.ext.chunks import announcement, chunk
 from tests.ext.pair import Node, wait_until

@@ -211,7 +211,6 @@ def test_a_program_that_does_not_drain_gets_lagged_and_recovers() -> None:
         first = [item for item in b.items if item[0] == ext.BATCH]
         held = sum(len(frame) + 64 for item in first for frame in item[5])
         assert 190_000 < held < 220_000
-        b.wait(ext.LAGGED, conn=at_b.id)
         seq = 60_001
         while not any(item[0] == ext.BATCH and item[4] > 60_000 for item in b.items):
             assert at_a.publish(EPOCH, seq, [event(a.node_id, seq)])

@@ -11,7 +11,7 @@ from broker import _gossip_ext as ext
 from broker.errors import Closed
 from broker.events import Event
 from broker.protocol.codec import Message, decode, decode_parts
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from tests.ext.pair import hub, wait_until
 from tests.ext.swarms import (
     EPOCH,

@@ -17,7 +17,7 @@ from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
 from broker.hub.wiring import Factories, HubRouter
 from broker.protocol.codec import Message, decode
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.patterns import check_topic, is_reserved, matches
 from tests.clock import ManualClock
@@ -206,8 +206,6 @@ class HubDriver:
                 self.router.swarms.swarm_drained(swarm.id)
             case 1:
                 self.router.swarms.headed(swarm.id, publisher, epoch, first)
-            case 2:
-                self.router.swarms.lagged(swarm.id)
             case _:
                 frames = [self._gossiped(swarm.topic, publisher, epoch, first + n) for n in range(script.number(1, 4))]
                 self.router.swarms.gossiped(swarm.id, publisher, epoch, first, frames)

@@ -105,7 +105,6 @@ SWARM_STATE: Final = {
     "parent": NODES[1],
     "place": {"number": 1, "parent": NODES[1], "children": NODES[2:], "spares": NODES[:1]},
     "mode": "standby",
-    "lagged": True,
 }
 """The optional fields of a member's ``topic.swarm``."""
 GOSSIP_ADDRESSES: Final = (

@@ -52,7 +52,6 @@ RIGHT = {
         "joined": False,
         "neighbours": 0,
         "want": True,
-        "lagged": False,
     }
     | {"linked": True, "pin": False},
     m.SignedBatch: {"topic": "t", "data": "AA==", "more": False},

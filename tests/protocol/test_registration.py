@@ -265,6 +265,6 @@ def test_a_later_list_replaces_the_earlier() -> None:
 
 def test_gossip_support_needs_the_capability_and_an_address() -> None:
     place = {"addrs": ["127.0.0.1:1"], "max": 1_024}
-    assert parse({"capabilities": ["gossip/1"], "gossip": place}).supports_gossip
-    assert not parse({"capabilities": ["gossip/1"]}).supports_gossip
+    assert parse({"capabilities": ["gossip/4"], "gossip": place}).supports_gossip
+    assert not parse({"capabilities": ["gossip/4"]}).supports_gossip
     assert not parse({"gossip": place}).supports_gossip

@@ -3,7 +3,7 @@
 It reproduces these properties of the real one, which were measured or read in its source:
 
 * Messages with equal content within 90 s are deduplicated.
-* A process that does not read loses what exceeds 256 messages, and learns only that it lagged.
+* A process that does not read loses what exceeds 256 messages.
 * A node dials its assigned neighbours until it has them, and takes a few guests. Without a hub it takes anybody.
 * A joiner whose bootstrap peers are gone receives nothing, and a split swarm stays split until a peer joins across.
 * Messages overtake each other and arrive by several paths.
@@ -25,7 +25,7 @@ import orjson
 
 from broker import _gossip_ext as real
 from broker.protocol.codec import Parts
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from tests.sim.network import Network
 from tests.sim.world import Process, World
 
@@ -74,9 +74,8 @@ class SwarmHandler(Protocol):
     """The callbacks for swarm events, as in `broker.runtime.ffi.SwarmHandler`."""
 
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None: ...
-    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any) -> None: ...
+    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, events: Any, *, by_hub: bool) -> None: ...
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None: ...
-    def lagged(self, swarm: int) -> None: ...
     def swarm_drained(self, swarm: int) -> None: ...
 
 
@@ -393,7 +392,6 @@ class SimSwarm:
             if self._inbox > INBOX_MESSAGES:
                 self._inbox = 0
                 self.gossip.count("lagged")
-                self._notify(lambda to: to.lagged(self.id))
             if self._inbox == 0:
                 return
         else:
@@ -403,7 +401,6 @@ class SimSwarm:
         self._forward(message, by)
         if profile.gossip_loss and self._rng.random() < profile.gossip_loss / 2:
             self.gossip.count("lagged")
-            self._notify(lambda to: to.lagged(self.id))
             return
         self._deliver(message)
         if profile.gossip_copies and self._rng.random() < profile.gossip_copies:
@@ -427,7 +424,7 @@ class SimSwarm:
                 self.gossip.on_heard(host, (self.topic, author, epoch), first, len(frames))
             whole = [self._assemble((author, epoch, seq), one) for seq, one in enumerate(frames, first)]
             events = in_parts(whole) if self._parts else whole
-            self._notify(lambda to: to.gossiped(self.id, author, epoch, first, events))
+            self._notify(lambda to: to.gossiped(self.id, author, epoch, first, events, by_hub=signer != author))
 
     def _assemble(self, origin: tuple[str, str, int], frame: Frame) -> Frame:
         """Return what the process receives for an event: its frame, or a reference if its chunks are unusable."""

@@ -13,11 +13,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
-from broker import _gossip_ext as real
 from broker.errors import FrameError
 from broker.events import Event as PublicEvent
 from broker.protocol.codec import decode, encode
-from broker.protocol.gossip.references import EventReferences
 from broker.protocol.messages import ReplayMessage
 from broker.protocol.registration import GossipAddress, Operation, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
@@ -73,7 +71,6 @@ class SimLink:
         self._process, self.endpoint = process, endpoint
         self.connection: SimConnection | None = None
         self.up = False
-        self.references = EventReferences(real.event_hash)
 
     @property
     def hub_node_id(self) -> str:
@@ -357,12 +354,7 @@ class SimSpoke(Process):
                 if receiver is not None:
                     receiver(message.detail)
                 elif not message.type.startswith(RESERVED_PREFIXES):
-                    if not self.link.references.verify_message(message, frame):
-                        raise Failure(
-                            f"{self.name} finds that {message.type} {message.meta} differs from its reference"
-                        )
-                    rest = ([frame], 0) if self.link.references.known else (frames, at)
-                    consumed = self.subscriptions.on_event(message, *rest)
+                    consumed = self.subscriptions.on_event(message, frames, at)
                 at += consumed
         except FrameError as error:
             raise Failure(f"{self.name} rejects a message from the hub: {error}") from error

@@ -35,9 +35,6 @@ class SwarmTotals(RepairTotals):
         """Number of gossip swarm members that were moved to stream delivery because they lagged."""
         self.failed_moves = 0
         """Topics that were moved back to stream delivery because gossip did not help."""
-        self.mismatched = 0
-        """Number of events that the hub dropped because they did not match the hash that a signed gossip message had
-        announced for them."""
         self.switches = {"gossip": 0, "stream": 0}
         self.joins = {"hub": 0, "member": 0}
         """Number of gossip swarm joins, by who joined: this hub or a member. A member that has joined no longer

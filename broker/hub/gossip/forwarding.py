@@ -1,4 +1,4 @@
-"""The queue of events that the hub forwards into a gossip swarm for publishers outside it, and the timers for
+"""The queue of events that the hub forwards into a gossip swarm, and the timers for
 announcing each publisher's newest sequence number (its *head*).
 
 Events wait in the queue while the swarm is full. The topic's acknowledgements are then withheld, which slows the
@@ -29,13 +29,8 @@ publishers."""
 MAX_WAITING_BYTES: Final = 8 * 1024 * 1024
 """The most bytes that wait at the hub to be forwarded into one gossip swarm: `MAX_WAITING_EVENTS` events of 1 KB."""
 
-STREAM_HEAD_DELAYS: Final = (1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0, 10.0)
-"""Seconds between the hub's repeated announcements of a publisher's newest sequence number after its last event, for a
-publisher outside the gossip swarm."""
-GOSSIP_HEAD_DELAYS: Final = (3.0, 6.0, 12.0)
-"""Seconds between the hub's repeated announcements of a publisher's newest sequence number after its last event, for a
-publisher inside the gossip swarm. That publisher sends its own, but may disconnect before its last event has reached
-every member."""
+HEAD_DELAYS: Final = (1.0, 2.0, 4.0, 8.0, 10.0, 10.0, 10.0, 10.0)
+"""Seconds between the hub's repeated announcements of a publisher's newest sequence number after its last event."""
 
 Key = tuple[str, str]
 
@@ -71,17 +66,18 @@ class ForwardQueue:
         self._runs.clear()
         self._waiting = self.size = 0
 
-    def add(self, key: Key, seq: int, frame: bytes) -> None:
-        """Queue an event, and discard the oldest ones if the queue overflows."""
+    def add(self, key: Key, first: int, frames: list[bytes]) -> None:
+        """Queue consecutive events, and discard the oldest ones if the queue overflows."""
         run = self._runs[-1] if self._runs else None
-        full = run is None or len(run.frames) >= MAX_RUN_EVENTS or run.size + len(frame) > MAX_RUN_BYTES
-        if run is None or full or run.key != key or run.first + len(run.frames) != seq:
-            run = _Run(key, seq)
-            self._runs.append(run)
-        run.frames.append(frame)
-        run.size += len(frame)
-        self._waiting += 1
-        self.size += len(frame)
+        if run is not None and (run.key != key or run.first + len(run.frames) != first):
+            run = None
+        for seq, frame in enumerate(frames, first):
+            if run is None or len(run.frames) >= MAX_RUN_EVENTS or run.size + len(frame) > MAX_RUN_BYTES:
+                self._runs.append(run := _Run(key, seq))
+            run.frames.append(frame)
+            run.size += len(frame)
+        self._waiting += len(frames)
+        self.size += sum(map(len, frames))
         while self._waiting > MAX_WAITING_EVENTS or self.size > MAX_WAITING_BYTES:
             self.left_out += self._pop_oldest()
 
@@ -124,11 +120,8 @@ class HeadTimers:
         self._max_sequences = max_sequences
         self._known: dict[Key, _Head] = {}
 
-    def on_event(self, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
+    def on_event(self, key: Key, seq: int, now: float) -> list[tuple[Key, int]]:
         """Schedule the announcements of a publisher's newest sequence number, which is now ``seq``.
-
-        Args:
-            in_swarm: Whether the publisher is a gossip swarm member, and so also sends such announcements itself.
 
         Returns:
             The (publisher, epoch) and sequence number of any timer that was evicted to make room. The caller must
@@ -143,8 +136,7 @@ class HeadTimers:
             head = self._known[key] = _Head()
         head.seq = seq
         head.sent = 0
-        head.delays = GOSSIP_HEAD_DELAYS if in_swarm else STREAM_HEAD_DELAYS
-        head.due = min(head.due, now + head.delays[0])  # a member that receives nothing must not wait for a pause
+        head.due = min(head.due, now + HEAD_DELAYS[0])  # a member that receives nothing must not wait for a pause
         return evicted
 
     def pop_due(self, now: float) -> list[tuple[Key, int]]:
@@ -156,8 +148,8 @@ class HeadTimers:
                 continue
             due.append((key, head.seq))
             head.sent += 1
-            if head.sent < len(head.delays):
-                head.due = now + head.delays[head.sent]
+            if head.sent < len(HEAD_DELAYS):
+                head.due = now + HEAD_DELAYS[head.sent]
             else:
                 del self._known[key]
         return due
@@ -167,9 +159,8 @@ class HeadTimers:
 
 
 class _Head:
-    __slots__ = ("delays", "due", "sent", "seq")
+    __slots__ = ("due", "sent", "seq")
 
     def __init__(self) -> None:
         self.seq = self.sent = 0
         self.due = math.inf
-        self.delays: tuple[float, ...] = ()

@@ -61,8 +61,7 @@ class OrderedIngress(IngressHandler):
         """The number up to which another hub has had each sequence and could no longer replay it."""
         self._early = EarlyEvents(context.store, self.topic)
         self._reack: dict[Key, None] = {}
-        """Each (publisher, epoch) that sent a duplicate event, and so is sent its acknowledgement and send window again
-        at the next flush."""
+        """Each (publisher, epoch) that sent a duplicate event, and so is acknowledged again at the next flush."""
 
     def _new_sequences(self) -> Sequences[Item]:
         sequences = self._context.make_sequences(since="start", repair_delays={self.topic: REPAIR_DELAY})
@@ -139,7 +138,7 @@ class OrderedIngress(IngressHandler):
         self.on_head(*key, seq)
         return key in self.heads_beyond_ring()
 
-    def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
+    def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int) -> None:
         now = self._clock.monotonic()
         key = (publisher, epoch)
         self.sequences.begin(self.topic, publisher, epoch, 1 if self._cluster.shares_store else first, now)
@@ -151,13 +150,13 @@ class OrderedIngress(IngressHandler):
         if not items:
             return
         self._announce_lost_start(key, items[0][1])
-        self._before_append(key, items, now)
         for first, frames in _consecutive_runs(items):
+            self._before_append(key, first, frames, now)
             self._topics.accept(self.state, *key, first, frames)
         self._early.discard_through(key, items[-1][1])
 
-    def _before_append(self, key: Key, items: list[Item], now: float) -> None:
-        """Handle events that are in order and about to be appended."""
+    def _before_append(self, key: Key, first: int, frames: list[bytes], now: float) -> None:
+        """Handle consecutive events that are about to be appended."""
 
     def on_accepted_earlier(self, key: Key, seq: int) -> None:
         now = self._clock.monotonic()
@@ -392,7 +391,7 @@ class OrderedIngress(IngressHandler):
     def flush(self) -> None:
         """Acknowledge again to publishers that sent duplicates."""
         for key in self._reack:
-            self._topics.send_window_update(self.state, *key)
+            self._topics.repeat_ack(self.state, *key)
         self._reack.clear()
 
 

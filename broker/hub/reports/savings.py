@@ -98,8 +98,7 @@ class GossipSavings(Component, Collector):
         before = meter.window_start
         after = meter.window_start = Totals(state.published_bytes, state.gossip_bytes, meter.sent)
         problem = None
-        # A shared swarm also carries the topic between hubs, whatever it saves.
-        if state.ingress.name == "gossip" and not self._swarms.by_topic[state.topic].hubs:
+        if state.ingress.name == "gossip":
             members = [self._sessions[peer] for peer in state.gossip_subscribers if peer in self._sessions]
             unreported = sum(REPORTS not in member.registration.capabilities for member in members)
             problem = diagnose(before, after, by_gossip=len(members), unreported=unreported)

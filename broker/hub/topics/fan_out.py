@@ -96,8 +96,6 @@ class FanOut:
         self._acks_due.pop(state.topic, None)
         if state.ring.blocked or state.acks_withheld:
             return
-        if not state.ingress.is_direct:
-            state.ingress.on_acknowledged(state.unacked)
         state.unacked = 0
         for publisher, epoch, seq in state.ring.newly_ackable():
             self.ack(state, publisher, epoch, seq)
@@ -106,17 +104,15 @@ class FanOut:
         """Acknowledge a publisher's events up to ``seq``, by sending ``topic.ack`` to the connection that last
         published under that epoch, if it is known."""
         if (peer := state.publishers.get((publisher, epoch))) is not None:
-            self._send(peer, "topic.ack", self._ack_detail(state, publisher, epoch, seq))
+            self._send(peer, "topic.ack", self._ack_detail(state, epoch, seq))
 
     def ack_now(self, state: TopicState, peer: int, sequence: RingSequence) -> None:
         """Acknowledge a sequence's events regardless of backpressure and rate limits."""
         seq = state.ring.ack_limit(sequence)
-        self._sessions.acknowledge(peer, self._ack_detail(state, sequence.publisher, sequence.epoch, seq))
+        self._sessions.acknowledge(peer, self._ack_detail(state, sequence.epoch, seq))
 
-    def _ack_detail(self, state: TopicState, publisher: str, epoch: str, seq: int) -> dict[str, Any]:
+    def _ack_detail(self, state: TopicState, epoch: str, seq: int) -> dict[str, Any]:
         detail = {"topic": state.topic, "epoch": epoch, "seq": seq}
-        if not state.ingress.is_direct and (window := state.ingress.window((publisher, epoch), seq)) is not None:
-            detail["window"] = window
         if state.durable:
             detail["durable"] = True
         return detail

@@ -57,6 +57,11 @@ class RingIngress(IngressHandler):
         else:
             state.counters.duplicates += 1
 
+    def ingest_run(
+        self, state: TopicState, peer: int, publisher: str, epoch: str, first: int, frames: list[bytes]
+    ) -> None:
+        self.extend(state, publisher, epoch, first, frames, replicated=False)
+
     def extend(
         self, state: TopicState, publisher: str, epoch: str, first_seq: int, frames: list[bytes], *, replicated: bool
     ) -> None:

@@ -211,8 +211,7 @@ class SharedTopics(Topics, StoreListener):
         """Bring a topic's ring up to its row in the log. Return None if this hub does not store the topic."""
         state = self.by_name.get(name) or self._open(name, self._new_ring())
         if not isinstance(topic := state.stored, SharedTopic):
-            if not any(listener.on_stored_elsewhere(state) for listener in self._listeners):
-                self._missing.add(name)
+            self._missing.add(name)
             return None
         ring = _ring(state)
         begin = topic.stored

@@ -79,15 +79,22 @@ class IngressHandler:
     """The topic's delivery mode, as shown in metrics and listings."""
     is_direct = False
     """Whether this handler appends a topic's incoming events straight to its ring buffer, with no gossip swarm in
-    between. Such a handler has no send window, and is not told of acknowledgements."""
+    between."""
 
     def ingest(self, state: TopicState, peer: int, publisher: str, epoch: str, seq: int, frame: bytes) -> None:
         """Accept an event that arrived on its publisher's connection, or refuse it by raising TopicError."""
         raise NotImplementedError
 
-    def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int, gossiped: int) -> None:
+    def ingest_run(
+        self, state: TopicState, peer: int, publisher: str, epoch: str, first: int, frames: list[bytes]
+    ) -> None:
+        """Accept consecutive events that continue the one which `ingest` has just taken."""
+        for seq, frame in enumerate(frames, first):
+            self.ingest(state, peer, publisher, epoch, seq, frame)
+
+    def on_publisher_announced(self, peer: int, publisher: str, epoch: str, first: int) -> None:
         """Handle a (re)connected publisher's announcement that it can resend its events from sequence number ``first``
-        on, and has sent those up to ``gossiped`` by gossip."""
+        on."""
 
     def on_accepted_earlier(self, key: tuple[str, str], seq: int) -> None:
         """Handle the news that the topic has had a sequence's events up to ``seq``, so they are not missing."""
@@ -125,14 +132,6 @@ class IngressHandler:
     def is_under_way(self, key: tuple[str, str], first: int, last: int) -> bool:
         """Return whether gossip is probably about to bring a swarm member the events that it requests."""
         return False
-
-    def on_acknowledged(self, events: int) -> None:
-        """Take note, for flow control, that the hub is about to acknowledge this number of the topic's events to their
-        publishers."""
-
-    def window(self, key: tuple[str, str], seq: int) -> int | None:
-        """Return how many events a publisher may send beyond the acknowledged ``seq``, or None for no limit."""
-        return None
 
     def on_repair_requested(self) -> None:
         """Count a subscriber's request for missing events."""

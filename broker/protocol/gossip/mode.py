@@ -18,12 +18,11 @@ from broker.protocol.messages import Mode
 __all__ = ["Cause", "DeliverySetting", "ModeSelector", "StreamBudget", "TopicLoad", "select_modes"]
 
 DeliverySetting = Literal["auto", "stream", "gossip"]
-Cause = Literal["request", "other_hub", "withdrawal", "resume", "burst", "heavy", "light", "slower", "unfit"]
+Cause = Literal["request", "withdrawal", "resume", "burst", "heavy", "light", "slower", "unfit"]
 """Why a topic's mode may change:
 
 request     a spoke asks for gossip
-other_hub   another hub shares the swarm, whatever is configured for spokes
-withdrawal  that spoke or hub has no more need of it
+withdrawal  that spoke has no more need of it
 resume      spokes are still in the swarm, as after a restart of the hub
 burst       gossip is expected to deliver a burst sooner
 heavy       the streams exceed the budget
@@ -63,22 +62,15 @@ class ModeSelector:
     def __init__(self, setting: DeliverySetting) -> None:
         self.setting: DeliverySetting = setting
         self.mode: Mode = "gossip" if setting == "gossip" else "standby"
-        """Who sends the events into the swarm: nobody ("standby"), the hub, or the publishers ("gossip")."""
         self.uplink_limited = False
         """Whether a burst has moved the topic, so that it must also fit the estimated uplink to return."""
         self._cheap_since: float | None = None
         self._pins: set[int] = set()
-        self._sharing_hubs: set[int] = set()
 
     @property
     def gossip(self) -> bool:
         """Whether the swarm carries the topic's events."""
         return self.mode != "standby"
-
-    @property
-    def is_pinned(self) -> bool:
-        """Whether this hub's configuration or one of its spokes asks for gossip."""
-        return self.setting == "gossip" or bool(self._pins)
 
     def change(self, cause: Cause, peer: int | None = None) -> None:
         """Apply a cause. With ``peer``, the swarm lasts until that connection's withdrawal."""
@@ -88,12 +80,8 @@ class ModeSelector:
             case "request" if self.setting != "stream":
                 self._pins |= peers
                 self.mode = "gossip"
-            case "other_hub":
-                self._sharing_hubs |= peers
-                self.mode = "gossip"
             case "withdrawal":
                 self._pins -= peers
-                self._sharing_hubs -= peers
             case "resume" | "burst" | "heavy" if self.setting != "stream":
                 self.uplink_limited |= cause == "burst"
                 self.mode = self.mode if self.gossip else "hub"
@@ -114,7 +102,7 @@ class ModeSelector:
             self.mode = "gossip"
             self.uplink_limited = False
         elif setting == "stream":
-            self.mode = "gossip" if self._sharing_hubs else "standby"
+            self.mode = "standby"
             self.uplink_limited = False
             self._pins = set()
 
@@ -128,7 +116,7 @@ class ModeSelector:
         Args:
             others: The share of the budget that the other topics' streams use.
         """
-        if self._sharing_hubs or self.setting == "gossip":
+        if self.setting == "gossip":
             return None
         if self.setting == "stream":
             return "light" if self.gossip else None

@@ -3,7 +3,8 @@
 The hub groups the swarm's events into checkpoints, and each member reports the newest sequence number that it has
 received from the swarm for each publisher. This yields:
 
-1. The window. The hub sends at most `WINDOW_BYTES` into the swarm ahead of its slowest member.
+1. The window. The hub sends at most `WINDOW_BYTES` into the swarm ahead of its slowest member, and publishers wait
+   meanwhile. A member that has kept them waiting for its ``max_block`` gets its stream.
 2. Late members, measured from the time when half of the members had confirmed a checkpoint. One whose progress so far
    predicts that the hub's spare uplink would serve it sooner gets its stream. Any other gets a remedy only once it is
    *overdue*. If most members lack a checkpoint, they get their streams only when it has stopped spreading for as long
@@ -332,7 +333,12 @@ class SwarmProgress:
     # -- time
 
     def check(
-        self, now: float, has_room: bool, queued: int = 0, shares_line: Callable[[int], bool] = lambda _peer: False
+        self,
+        now: float,
+        has_room: bool,
+        queued: int = 0,
+        shares_line: Callable[[int], bool] = lambda _peer: False,
+        max_block: Callable[[int], float] = lambda _peer: math.inf,
     ) -> list[Lagging]:
         """Return the members that are late. The caller must `unfollow` those that it moves to their streams.
 
@@ -340,6 +346,7 @@ class SwarmProgress:
             has_room: Whether the hub's uplink is mostly idle.
             queued: The bytes that have yet to enter the swarm.
             shares_line: Whether a stream would slow a member further. It may then trail until the window is used up.
+            max_block: The seconds for which a member may keep the window closed.
         """
         if self.idle or now < self._due:
             return []
@@ -357,7 +364,9 @@ class SwarmProgress:
                 continue
             checkpoint = self._closed[index]
             missing = self._bytes - checkpoint.offset + queued
-            if checkpoint.half_at is None or (self.capacity > 0 and shares_line(peer)):
+            if self.capacity <= 0 and self._has_blocked_for(member, checkpoint, max_block(peer), now):
+                found.append(Lagging(peer, slow=member.moved_at > checkpoint.at))
+            elif checkpoint.half_at is None or (self.capacity > 0 and shares_line(peer)):
                 found += [Lagging(peer, slow=False)] * self._has_stalled(member, checkpoint, now)
             elif now > self._late_at(checkpoint, checkpoint.half_at):
                 late.append((missing / self._rate(checkpoint, now), missing, peer, checkpoint, checkpoint.half_at))
@@ -403,6 +412,14 @@ class SwarmProgress:
     def _late_at(self, checkpoint: _Checkpoint, half_at: float) -> float:
         due = report_due(max(half_at, self._awake_at), checkpoint.size)
         return due + max(LATE_DELAY, (half_at - checkpoint.at) / 2)
+
+    def _has_blocked_for(self, member: _MemberProgress, checkpoint: _Checkpoint, seconds: float, now: float) -> bool:
+        """Return whether a member would, by the next check, have been behind the swarm for over ``seconds``.
+
+        What most members lack is late for another reason, and moving them all to streams would be slower still.
+        """
+        since = max(checkpoint.at, member.moved_at) if len(self._members) == 1 else checkpoint.half_at
+        return since is not None and now > max(since, self._awake_at) + max(seconds - REPORT_DELAY, 2 * REPORT_DELAY)
 
     def _has_stalled(self, member: _MemberProgress, checkpoint: _Checkpoint, now: float) -> bool:
         by_stream = min(checkpoint.waiting * (self._bytes - checkpoint.offset) / self.uplink, MAX_STALL)

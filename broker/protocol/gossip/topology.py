@@ -148,11 +148,6 @@ class Topology:
         """A heap of the members that had room for a child. Its entries are checked when they are taken."""
         self._public_parents: list[_Key] = []
 
-    @property
-    def first(self) -> str | None:
-        """The member at the start of the chain, which has room for a further spare link."""
-        return self._chain[0][1] if self._chain else None
-
     def place(self, node_id: str) -> Place:
         """Return a member's neighbours."""
         node = self.nodes[node_id]

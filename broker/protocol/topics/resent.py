@@ -12,7 +12,7 @@ from typing import Final
 from broker.errors import FrameError
 from broker.protocol.codec import decode, encode
 
-__all__ = ["ResentEvents", "is_resent", "without_mark"]
+__all__ = ["ResentEvents", "is_resent"]
 
 MAX_SEQUENCES: Final = 100_000
 """The most sequences whose resent events a hub expects at a time: all topics of ten publishers. The oldest is
@@ -59,8 +59,3 @@ def _with_mark(frame: bytes) -> bytes:
 def is_resent(frame: bytes) -> bool:
     """Return whether a hub has marked an encoded event as resent."""
     return frame.find(b'"resent":true') >= 0 and (decode(frame).meta or {}).get("resent") is True
-
-
-def without_mark(frame: bytes) -> bytes:
-    """Return an encoded event as its publisher sent it, if the hub has appended the mark."""
-    return frame.removesuffix(_MARKED_END) + b"}}" if frame.endswith(_MARKED_END) else frame

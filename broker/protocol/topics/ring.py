@@ -126,6 +126,8 @@ class Ring:
         self._last_evicted: RingSequence | None = None
         """The sequence that `origin_before` last found before the ring."""
         self._cursors: dict[Peer, Cursor] = {}
+        self.spent_budgets: set[Peer] = set()
+        """The subscribers that have delayed publishers in the topic's swarm, and so begin to lag without a budget."""
         self._uncredited: list[Cursor] = []
         self._effects: list[Demoted | Disconnect] = []
         # Lower bounds on the indexes of the cursors that can be overtaken, and of those that may block the ring.
@@ -788,6 +790,9 @@ class Ring:
             raise RuntimeError(
                 f"a topic has {MAX_LAGGING} lagging subscribers, which is more than there can be connections"
             )
+        if peer in self.spent_budgets:
+            self.spent_budgets.remove(peer)
+            cursor.demoted = True
         self._cursors[peer] = cursor
         if cursor.in_ring:
             self._min_index = min(self._min_index, cursor.index)

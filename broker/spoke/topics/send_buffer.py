@@ -12,11 +12,9 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
 from broker.errors import BrokerError, Closed
-from broker.protocol.gossip.batching import BatchDelay
 from broker.protocol.text import format_count
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.retained import MAX_RETAINED_BYTES, MAX_RETAINED_DURABLE_BYTES, RetentionBudget
-from broker.runtime.clock import Timer
 from broker.spoke.topics.refusals import Origins, Refusal
 
 __all__ = ["MAX_TOPICS", "SendBuffer", "SendBuffers", "SwarmSender"]
@@ -44,13 +42,6 @@ class SwarmSender(Protocol):
         `Publisher.update_route` is called when the queue has capacity again.
         """
 
-    def message_bytes(self, topic: str) -> int:
-        """Return how many bytes of events fill one gossip message of a topic."""
-
-    def max_event_bytes(self, topic: str) -> int:
-        """Return the size in bytes of the largest event that a topic's gossip swarm carries. Larger ones are also sent
-        to the hub by stream."""
-
 
 @dataclass(eq=False, repr=False, slots=True)
 class SendBuffer:
@@ -67,39 +58,18 @@ class SendBuffer:
     """Whether this topic's events may be sent on the current connection to the hub. After a connect, they wait
     until the hub has said from which sequence number to continue."""
     by_swarm: bool = False
-    """Whether this topic's events are currently sent to its gossip swarm, rather than straight to the hub."""
+    """Whether this topic's events are sent to its gossip swarm, because there is no hub."""
     next_for_swarm: int = 1
     """The sequence number of the next event to hand to the swarm, while ``by_swarm``."""
     gossiped: int = 0
     """The highest sequence number of this topic's events that was sent by gossip."""
-    at_hub: int = 0
-    """The sequence number up to which the connected hub has acknowledged this topic's events. An earlier hub may have
-    acknowledged more."""
-    streamed: int = 0
-    """The highest sequence number of this topic's events that was sent straight to the hub in addition to being
-    sent by gossip."""
-    window: int | None = None
-    """The flow-control window for gossip: how many unacknowledged events of this topic the hub allows, or None for
-    no limit."""
-    holding: BatchDelay = field(default_factory=BatchDelay)
-    """The state that decides how long events to be sent by gossip wait to be batched with later ones."""
-    timer: Timer | None = None
-    """The timer that sends the events that are waiting to be batched into one gossip message."""
     stream_only: bool = False
     """Whether the program's latest publish on this topic asked to send only to the hub, never by gossip
     (``carrier="stream"``)."""
     keyed: bool = False
-    """Whether the topic has had an event with a key since the program last asked for gossip. Its events then go by
-    stream while the hub is connected, since gossip keeps no order across topics."""
+    """Whether the topic has had an event with a key."""
     acked_bytes: int = 0
     """The total bytes of this topic's events that no longer wait for an acknowledgement."""
-    acked_at: float = 0.0
-    """When the hub last showed that it receives this topic's events, or the topic switched to its swarm."""
-    swarm_barred_until: float = 0.0
-    """Until when the topic stays off gossip, because the hub has not acknowledged events that were sent that way."""
-    held_from: int | None = None
-    """The sequence number from which events are held back while the topic switches to gossip; None at other times.
-    They wait until the hub has acknowledged all earlier events."""
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
     refused: str | None = None
     """The hub's reason for refusing events published on this topic, or None if it accepts them."""
@@ -118,14 +88,6 @@ class SendBuffer:
     counted_bytes: int = 0
     """This topic's current share of `SendBuffers.unacked_bytes`, the total size of the published events that the hub
     has not acknowledged."""
-
-    @property
-    def sendable(self) -> int:
-        """The number of unsent events that may be sent by stream now."""
-        if self.held_from is None:
-            return len(self.unsent)
-        # The events from `held_from` on are the last in `unsent`, and wait for the swarm.
-        return max(0, len(self.unsent) - (self.publication.next_seq - self.held_from))
 
     @property
     def waits_for_groups(self) -> bool:
@@ -163,20 +125,7 @@ class SendBuffer:
     def advance_swarm(self, seq: int) -> None:
         """Record that all events up to sequence number ``seq`` were handed to the topic's gossip swarm."""
         self.next_for_swarm = seq + 1
-        if self.publication.gossiped_offline is not None:  # without a hub, these may now be evicted
-            self.publication.gossiped_offline = seq
-
-    def batching_delay(self, newest: int, message_bytes: int, now: float) -> float:
-        """Return the seconds for which the unsent events up to sequence number ``newest`` should wait, to share a
-        gossip message with later ones.
-
-        It is 0 if they already fill a gossip message, judging by the mean size of the unacknowledged events.
-        """
-        publication = self.publication
-        # That is: waiting events * mean size >= message_bytes, without dividing by a count that may be 0.
-        if (newest + 1 - self.next_for_swarm) * publication.unacked_bytes >= message_bytes * publication.unacked:
-            return 0.0
-        return self.holding.delay(now)
+        self.publication.gossiped_offline = seq  # these may now be evicted
 
 
 class _Flush(NamedTuple):

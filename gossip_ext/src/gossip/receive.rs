@@ -1,5 +1,5 @@
 //! The receiving side of a swarm: verifies batches, heads and chunks and puts them into the inbox, along with neighbour
-//! changes and notices of dropped messages.
+//! changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -102,8 +102,8 @@ impl Receiver<'_> {
     fn take_turn(&mut self) -> (usize, Vec<Payload>) {
         let (shared, totals) = (self.shared, &self.shared.totals);
         let mut capacity = (shared.inbox.share.remaining() / MAX_EXPANSION).max(1);
-        if std::mem::take(&mut shared.protocol().overrun) && shared.record_overrun() {
-            shared.push_to_inbox(self.core, SwarmItem::Lagged);
+        if std::mem::take(&mut shared.protocol().overrun) {
+            totals.lagged.inc();
         }
         let (mut taken, mut turn) = (0, Vec::new());
         while taken < MESSAGES_PER_TURN && capacity > 0 {

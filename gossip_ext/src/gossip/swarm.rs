@@ -31,7 +31,7 @@ const MAX_QUEUE_BYTES: usize = 1024 * 1024;
 const MAX_QUEUE_EVENTS: usize = 4096;
 
 /// The range of the limit on payloads that wait to be verified. Within it, the limit is the number of messages that fit
-/// `inbox_bytes`. Beyond the limit, the oldest are dropped and Python receives `LAGGED`.
+/// `inbox_bytes`. Beyond the limit, the oldest are dropped and counted as `lagged`.
 const MAX_RECEIVED_RANGE: std::ops::RangeInclusive<usize> = 384..=1280;
 
 /// The NodeIds that may sign and publish in a swarm.
@@ -163,7 +163,6 @@ impl SwarmState {
                 topic: options.topic.clone(),
                 events: options.events,
                 share: InboxShare::new(options.inbox_bytes),
-                lag_pending: AtomicBool::new(false),
             }),
             topic: options.topic,
             topic_id: options.topic_id,
@@ -328,12 +327,6 @@ impl SwarmState {
         });
         drop(queue);
         writers::schedule(self);
-    }
-
-    /// Counts an overrun. Returns true if `LAGGED` must be put into the inbox because none is waiting there.
-    pub fn record_overrun(&self) -> bool {
-        self.totals.lagged.inc();
-        !self.inbox.lag_pending.swap(true, Ordering::AcqRel)
     }
 
     /// Returns the memory to charge for an event, including its expansion when Python receives it.

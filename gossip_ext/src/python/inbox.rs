@@ -1,7 +1,5 @@
 //! Converts inbox items to the tuples that `Endpoint.drain` returns.
 
-use std::sync::atomic::Ordering;
-
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyTuple};
 
@@ -25,12 +23,12 @@ pub const DIAL_FAILED: u8 = 4;
 pub const DATAGRAM: u8 = 5;
 /// Item kind: a swarm has gained or lost a neighbour.
 pub const NEIGHBOUR: u8 = 6;
-/// Item kind: one publisher's events, received by gossip.
+/// Item kind: one publisher's events, signed by itself and received by gossip.
 pub const BATCH: u8 = 7;
 /// Item kind: a publisher's latest sequence number, received by gossip.
 pub const HEAD: u8 = 8;
-/// Item kind: gossip messages were dropped because the program did not keep up.
-pub const LAGGED: u8 = 9;
+/// Item kind: like `BATCH`, but signed by a hub on the publisher's behalf.
+pub const HUB_BATCH: u8 = 9;
 /// Item kind: a swarm that refused a publish has capacity again.
 pub const SWARM_DRAINED: u8 = 10;
 /// Item kind: the endpoint has failed, and must be closed.
@@ -105,30 +103,30 @@ fn convert_swarm_item<'py>(
             let verify::Opened { header, items } = &*opened;
             let (publisher, epoch) = (header.publisher.to_string(), format_epoch(header.epoch));
             let first = header.first;
+            let kind = match header.signer == header.publisher {
+                true => BATCH,
+                false => HUB_BATCH,
+            };
             match swarm.events {
                 EventFormat::Parts => {
                     if let Some(parts) = batch::to_parts(py, items) {
-                        return (BATCH, id, publisher, epoch, first, parts?).into_pyobject(py);
+                        return (kind, id, publisher, epoch, first, parts?).into_pyobject(py);
                     }
                 }
                 EventFormat::Count if items.iter().all(verify::Item::is_inline) => {
-                    return (BATCH, id, publisher, epoch, first, items.len()).into_pyobject(py);
+                    return (kind, id, publisher, epoch, first, items.len()).into_pyobject(py);
                 }
                 EventFormat::Count | EventFormat::Frames => {}
             }
             let template = Template::new(&swarm.topic, publisher.clone(), epoch.clone());
             let frames = batch::to_frames(py, &template, first, items)?;
-            (BATCH, id, publisher, epoch, first, frames).into_pyobject(py)
+            (kind, id, publisher, epoch, first, frames).into_pyobject(py)
         }
         SwarmItem::Head {
             publisher,
             epoch,
             seq,
         } => (HEAD, id, publisher.to_string(), format_epoch(epoch), seq).into_pyobject(py),
-        SwarmItem::Lagged => {
-            swarm.lag_pending.store(false, Ordering::Release);
-            (LAGGED, id).into_pyobject(py)
-        }
         SwarmItem::Drained => (SWARM_DRAINED, id).into_pyobject(py),
     }
 }

@@ -109,8 +109,6 @@ pub struct SwarmInbox {
     pub events: EventFormat,
     /// The swarm's undrained bytes.
     pub share: InboxShare,
-    /// Whether a `LAGGED` item is waiting in the inbox. At most one waits at a time.
-    pub lag_pending: AtomicBool,
 }
 
 /// One entry of the inbox. It holds no connection, because that would keep the socket open after close until the next
@@ -210,8 +208,6 @@ pub enum SwarmItem {
         /// The latest sequence number.
         seq: u64,
     },
-    /// Batches were dropped because the program did not keep up.
-    Lagged,
     /// The publish queue has capacity again.
     Drained,
 }

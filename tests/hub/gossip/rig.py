@@ -22,7 +22,6 @@ from broker.hub.gossip.uplink import HubUplink
 from broker.hub.topics.lagging import LaggingSubscribers
 from broker.protocol.gossip import overlay, progress
 from broker.protocol.gossip.membership import GossipRequested
-from broker.protocol.gossip.pacing import MIN_LEAD
 from broker.protocol.registration import Registration
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach
@@ -36,7 +35,6 @@ MESSAGE_BYTES = GossipConfig().message_bytes
 
 EventId = tuple[str, str, int]
 """An event's publisher, epoch and sequence number."""
-FAR = MIN_LEAD + 2
 """More events than a publisher may lead a member that has received one."""
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 NO_GOSSIP = {"gossip": {"enabled": False}}
@@ -210,17 +208,14 @@ class GossipPeer(Peer):
     def neighbour(self, swarm: int, node_id: str, up: bool) -> None:
         self._member.neighbour(swarm, node_id, up)
 
-    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, batch: Any) -> None:
+    def gossiped(self, swarm: int, author: str, epoch: str, first_seq: int, batch: Any, by_hub=False) -> None:
         count = batch[0] if isinstance(batch, tuple) else len(batch)
         self.events += [(author, epoch, seq) for seq in range(first_seq, first_seq + count)]
-        self._member.gossiped(swarm, author, epoch, first_seq, batch)
+        self._member.gossiped(swarm, author, epoch, first_seq, batch, by_hub=by_hub)
 
     def headed(self, swarm: int, author: str, epoch: str, seq: int) -> None:
         self.heads.append((author, epoch, seq))
         self._member.headed(swarm, author, epoch, seq)
-
-    def lagged(self, swarm: int) -> None:
-        self._member.lagged(swarm)
 
     def swarm_drained(self, swarm: int) -> None: ...
 
@@ -302,12 +297,6 @@ def repair_cache(lagging: LaggingSubscribers) -> dict[Any, Any]:
 
 def says(member: GossipPeer, author: GossipPeer, seq: int) -> None:
     member.send("topic.head", {"topic": "a", "author": author.node_id, "epoch": EPOCH, "seq": seq})
-
-
-def may_send(author: GossipPeer) -> int | None:
-    """Return the highest sequence number that the last acknowledgement allows."""
-    acks = [one["detail"] for one in author.received if one["type"] == "topic.ack"]
-    return acks[-1]["seq"] + acks[-1].get("window", 0) if acks else None
 
 
 async def publishes(author: GossipPeer, swarm: TopicSwarm, last: int) -> None:

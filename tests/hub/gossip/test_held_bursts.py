@@ -2,16 +2,14 @@
 
 import pytest
 
-from broker.hub.gossip.forwarding import STREAM_HEAD_DELAYS
+from broker.hub.gossip.forwarding import HEAD_DELAYS
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import (
     BEGIN,
     CLUSTER_CAPABILITY,
     GOSSIP,
     LINKED_TOPICS,
-    MANAGED_GOSSIP,
     PENDING,
-    SWARM_MEMBER,
 )
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH, event
@@ -24,7 +22,7 @@ def in_cluster():
     fleet = Fleet()
     fleet.router.cluster.add(Ticket(node(HUB)))
     fleet.router.links.trust_hubs()
-    fleet.connect(HUB, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
+    fleet.connect(HUB, GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
     fleet.send_message(HUB, "hub.history", step="joined")
     return fleet
 
@@ -82,7 +80,7 @@ def test_steady_events_do_not_postpone_the_head():
     fleet.pin()
     for _ in range(4):
         fleet.publish()
-        fleet.run(STREAM_HEAD_DELAYS[0] / 2)
+        fleet.run(HEAD_DELAYS[0] / 2)
     assert fleet.received(HUB, "topic.head")
 
 
@@ -90,7 +88,7 @@ def after_exit():
     """Return a fleet whose hub holds a large event, which its publisher announced before it closed."""
     fleet = Fleet()
     fleet.router.closed(MEMBER, 0, "closed by the spoke", True)
-    fleet.connect(MEMBER, *SWARM_MEMBER, BEGIN, PENDING)
+    fleet.connect(MEMBER, GOSSIP, BEGIN, PENDING)
     fleet.subscribe(MEMBER)
     fleet.publish(size=900_000)
     fleet.send_message(PUBLISHER, "topic.head", topic="a", epoch=EPOCH, seq=1, first=1, acked=0)

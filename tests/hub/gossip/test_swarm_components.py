@@ -11,9 +11,8 @@ from broker import _gossip_ext as ext
 from broker.hub.gossip import directory, peers, swarms
 from broker.hub.gossip import forwarding as forwards
 from broker.hub.gossip.forwarding import (
-    GOSSIP_HEAD_DELAYS,
+    HEAD_DELAYS,
     MAX_RUN_EVENTS,
-    STREAM_HEAD_DELAYS,
     ForwardQueue,
     HeadTimers,
 )
@@ -23,7 +22,6 @@ from tests.hub.gossip.rig import (
     a_gossip_peer,
     event_rates_after_one_second,
     gossip_peers,
-    out_of_stream,
     streamed_details,
 )
 from tests.rig import MetricValues, a_hub, a_peer, until
@@ -53,7 +51,7 @@ def flush(one: ForwardQueue, swarm: FakeSwarm, *others: FakeSwarm) -> bool:
 def test_consecutive_events_are_forwarded_together() -> None:
     one, swarm, old = ForwardQueue(), FakeSwarm(), FakeSwarm(2)
     for key, seq in ((KEY, 1), (KEY, 2), (OTHER, 1), (KEY, 3), (KEY, 5)):
-        one.add(key, seq, b"x")
+        one.add(key, seq, [b"x"])
     assert flush(one, swarm, old)
     assert swarm.taken == [("author", 1, 2), ("other", 1, 1), ("author", 3, 1), ("author", 5, 1)]
     assert old.taken == [("author", 1, 2)], "an old generation gets what it has capacity for"
@@ -63,9 +61,9 @@ def test_consecutive_events_are_forwarded_together() -> None:
 def test_a_run_has_bounds_in_events_and_bytes() -> None:
     one, swarm = ForwardQueue(), FakeSwarm()
     for seq in range(1, MAX_RUN_EVENTS + 2):
-        one.add(KEY, seq, b"x")
-    one.add(OTHER, 1, b"x" * 200_000)
-    one.add(OTHER, 2, b"x" * 200_000)
+        one.add(KEY, seq, [b"x"])
+    one.add(OTHER, 1, [b"x" * 200_000])
+    one.add(OTHER, 2, [b"x" * 200_000])
     flush(one, swarm)
     assert [count for _, _, count in swarm.taken] == [MAX_RUN_EVENTS, 1, 1, 1]
 
@@ -74,7 +72,7 @@ def test_the_forward_queue_is_bounded_and_discards_the_oldest(monkeypatch: pytes
     monkeypatch.setattr(forwards, "MAX_WAITING_EVENTS", 2 * MAX_RUN_EVENTS)
     one, swarm = ForwardQueue(), FakeSwarm(0)
     for seq in range(1, 2 * MAX_RUN_EVENTS + 2):
-        one.add(KEY, seq, b"x")
+        one.add(KEY, seq, [b"x"])
     assert not flush(one, swarm)
     assert one.left_out == MAX_RUN_EVENTS
     swarm.room = 10**6
@@ -86,41 +84,37 @@ def test_the_forward_queue_is_bounded_in_bytes_too(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(forwards, "MAX_WAITING_BYTES", 3_000)
     one, swarm = ForwardQueue(), FakeSwarm(0)
     for key, seq in ((KEY, 1), (OTHER, 1), (KEY, 2), (OTHER, 2)):
-        one.add(key, seq, b"x" * 1_000)
+        one.add(key, seq, [b"x" * 1_000])
     assert one.left_out == 1, "the oldest"
     assert len(one) == 3
     swarm.room = 10**6
     assert flush(one, swarm)
     assert swarm.taken == [("other", 1, 1), ("author", 2, 1), ("other", 2, 1)]
     for seq in range(3, 6):
-        one.add(KEY, seq, b"x" * 1_000)
+        one.add(KEY, seq, [b"x" * 1_000])
     assert one.left_out == 1, "what was handed over does not count any more"
-    one.add(OTHER, 3, b"x" * 3_001)
+    one.add(OTHER, 3, [b"x" * 3_001])
     assert (one.left_out, len(one)) == (5, 0), "one that is larger than the bound is left to repair"
 
 
 def test_a_head_is_announced_at_growing_intervals_and_then_no_more() -> None:
     one = HeadTimers()
-    one.on_event(KEY, 7, 0.0, in_swarm=False)
-    one.on_event(OTHER, 3, 0.0, in_swarm=True)
+    one.on_event(KEY, 7, 0.0)
     told: list[tuple[float, str]] = []
     while (due := one.next_due()) is not None:
         assert not one.pop_due(due - 0.01)
         told += [(due, key[0]) for key, _ in one.pop_due(due)]
     stream = [at for at, who in told if who == "author"]
-    assert stream == [sum(STREAM_HEAD_DELAYS[: count + 1]) for count in range(len(STREAM_HEAD_DELAYS))]
-    assert [at for at, who in told if who == "other"] == [
-        sum(GOSSIP_HEAD_DELAYS[: count + 1]) for count in range(len(GOSSIP_HEAD_DELAYS))
-    ]
-    one.on_event(KEY, 8, 100.0, in_swarm=False)
+    assert stream == [sum(HEAD_DELAYS[: count + 1]) for count in range(len(HEAD_DELAYS))]
+    one.on_event(KEY, 8, 100.0)
     assert one.pop_due(101.0) == [(KEY, 8)]
 
 
 def test_the_head_of_each_of_1500_publishers_is_announced_though_fewer_are_tracked() -> None:
     one, keys = HeadTimers(1_000), [(f"author {number}", EPOCH) for number in range(1_500)]
-    evicted = [head for seq, key in enumerate(keys, 1) for head in one.on_event(key, seq, 0.0, in_swarm=False)]
+    evicted = [head for seq, key in enumerate(keys, 1) for head in one.on_event(key, seq, 0.0)]
     assert len(evicted) == 500
-    assert evicted + one.pop_due(STREAM_HEAD_DELAYS[0]) == [(key, seq) for seq, key in enumerate(keys, 1)]
+    assert evicted + one.pop_due(HEAD_DELAYS[0]) == [(key, seq) for seq, key in enumerate(keys, 1)]
 
 
 def test_a_sequence_can_begin_where_something_else_ended() -> None:
@@ -187,18 +181,6 @@ async def test_a_non_hex_epoch_is_refused_on_a_gossip_topic() -> None:
         error = await x.receive("hub.error", code="VALIDATION_ERROR")
         assert error["about"] == "a"
         assert hub.router.topics.by_name["a"].published == 0
-
-
-async def test_an_overrun_report_shrinks_the_window() -> None:
-    async with a_hub(topics={"carrier": "gossip"}) as hub, gossip_peers(hub, "x", want=True) as (x,):
-        swarm = hub.router.swarms.by_topic["a"]
-        before = swarm.pacing.size
-        x.report(joined=True)
-        await old_answers(x)
-        assert swarm.pacing.size == before
-        x.lagged(x.swarms["a"].id)
-        await until(lambda: swarm.pacing.size == before // 2)
-        assert out_of_stream(hub, x)
 
 
 async def test_swarms_beyond_the_bound_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ import pytest
 from broker.hub.topics import lagging as readers
 from broker.protocol.codec import encode
 from broker.protocol.gossip import mode as carrier
-from broker.protocol.gossip.references import Frame
+from broker.protocol.gossip.batches import Frame
 from broker.spoke.gossip.swarms import REPAIR_DELAY_RANGE
 from tests.hub.gossip.rig import (
     EPOCH,

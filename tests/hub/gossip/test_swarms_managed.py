@@ -9,7 +9,7 @@ from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
 from broker.hub.gossip.peers import MAX_UNUSED_PEERS
 from broker.protocol.gossip.policy import MAX_SILENCE, MAX_SWARM_FIRST, RETURN_DELAY, STANDBY_TIMEOUT
 from broker.protocol.gossip.progress import WINDOW_BYTES
-from broker.protocol.wire import ASSIGNED_GOSSIP, GOSSIP, MANAGED_GOSSIP, SWARM_MEMBER
+from broker.protocol.wire import GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, STANDBY_BYTES, Fleet, node
 from tests.hub.gossip.rig import EPOCH
 
@@ -97,26 +97,23 @@ async def test_small_events_after_a_burst_of_large_ones_count_with_their_own_siz
     assert fleet.invitation()["mode"] == "standby"
 
 
-@pytest.mark.parametrize("lacking", sorted(SWARM_MEMBER - {GOSSIP}))
-async def test_a_spoke_that_lacks_a_gossip_capability_is_told_which_and_gets_every_event_by_stream(lacking) -> None:
+async def test_a_spoke_with_another_version_of_gossip_gets_every_event_by_stream() -> None:
     fleet = Fleet()
-    fleet.connect(STREAM, *SWARM_MEMBER - {lacking})
+    fleet.connect(STREAM, "gossip/1")
     fleet.subscribe(STREAM)
     fleet.pin()
     fleet.send_message(STREAM, "topic.swarm", topic="a", generation=0, joined=False, want=True)
     fleet.publish(3)
     fleet.run(0.1)
     assert fleet.gossiped() == fleet.streamed(STREAM) == [1, 2, 3]
-    errors = [message["detail"] for message in fleet.received(STREAM, "hub.error")]
-    assert [(error["code"], error["about"]) for error in errors] == [("NO_SWARM", None), ("NO_SWARM", "a")]
-    assert all(f"does not announce {lacking};" in error["message"] for error in errors)
+    assert not fleet.received(STREAM, "hub.error"), "which would end its subscription"
     assert [message["detail"]["id"] for message in fleet.received(STREAM, "topic.swarm")] == [None]
 
 
 async def test_such_a_spoke_is_dismissed_from_the_swarm_that_it_was_in_before_the_hub_restarted() -> None:
     fleet = Fleet()
     fleet.pin()
-    fleet.connect(STREAM, GOSSIP, MANAGED_GOSSIP)
+    fleet.connect(STREAM, "gossip/1")
     fleet.subscribe(STREAM)
     fleet.send_message(STREAM, "topic.swarm", topic="a", generation=fleet.invitation()["generation"], joined=True)
     fleet.run(2.0)
@@ -208,7 +205,7 @@ async def test_a_members_peer_list_has_its_neighbours_and_stays_short_while_othe
     fleet = Fleet()
     fleet.stand_by()
     for conn in range(OTHER, OTHER + 150):
-        fleet.connect(conn, GOSSIP, MANAGED_GOSSIP, ASSIGNED_GOSSIP)
+        fleet.connect(conn, GOSSIP)
         fleet.subscribe(conn)
         fleet.run(0.02)
         fleet.send_message(conn, "__unsubscribe", topics=["a"])

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from broker.protocol.wire import GOSSIP, MANAGED_GOSSIP
+from broker.protocol.wire import GOSSIP
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH
 
@@ -41,7 +41,7 @@ def step(fleet: Fleet, rng: Random) -> None:
             fleet.endpoint.disconnect(PASSING)
             fleet.router.closed(PASSING, None, "gone", True)
         case 8:
-            fleet.connect(PASSING, GOSSIP, MANAGED_GOSSIP)
+            fleet.connect(PASSING, GOSSIP)
             fleet.subscribe(PASSING)
         case 9:
             fleet.run(rng.choice([2.0, 15.0]), step=0.25)
@@ -53,7 +53,7 @@ def step(fleet: Fleet, rng: Random) -> None:
 async def test_every_subscriber_learns_of_every_event(seed: int) -> None:
     rng, fleet = Random(seed), Fleet()
     fleet.connect(STREAM)
-    fleet.connect(RELEASED, GOSSIP)
+    fleet.connect(RELEASED, "gossip/1")
     fleet.subscribe(STREAM)
     fleet.subscribe(RELEASED)
     fleet.stand_by()

@@ -1,7 +1,7 @@
 """Hubs that replicate topics to each other, without a network."""
 
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import CLUSTER_CAPABILITY, GOSSIP, HUB_REPLAY, LINKED_TOPICS, MANAGED_GOSSIP
+from broker.protocol.wire import CLUSTER_CAPABILITY, GOSSIP, HUB_REPLAY, LINKED_TOPICS
 from tests.hub.gossip.fleet import MEMBERS, Fleet, node
 from tests.hub.gossip.rig import EPOCH
 
@@ -16,7 +16,7 @@ class Linked(Fleet):
         for hub in (FIRST, SECOND):
             self.router.cluster.add(Ticket(node(hub)))
             self.router.links.trust_hubs()
-            self.connect(hub, GOSSIP, MANAGED_GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS, HUB_REPLAY)
+            self.connect(hub, GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS, HUB_REPLAY)
             self.send_message(hub, "hub.history", step="joined")
 
     def step(self, hub, step, id=0, **fields):

@@ -12,8 +12,7 @@ from broker import connect
 from broker.errors import ExecutionFailed, ValidationFailed
 from broker.protocol.liveness import Liveness
 from tests.groups.rig import idle, publish, row, stage, stored, working
-from tests.hub.gossip.rig import EPOCH, FAR, a_gossip_peer, gossip_peers, may_send, publishes, says, tolerate_lag
-from tests.protocol.gossip.rig import member_positions
+from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers, has_all_reports, publishes, says, tolerate_lag
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, serving, take, until
 
 SECONDS = {Liveness.SILENT: 3.0, Liveness.ABSENT: 6.0}
@@ -319,7 +318,7 @@ async def test_receipts_list_an_absent_subscriber_as_offline(become):
 
 
 @pytest.mark.slow
-async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become, monkeypatch):
+async def test_a_swarm_does_not_wait_for_an_absent_member(become, monkeypatch):
     tolerate_lag(monkeypatch)
     async with (
         a_hub(topics={"carrier": "gossip"}) as hub,
@@ -330,14 +329,11 @@ async def test_a_gossip_publisher_does_not_wait_for_an_absent_member(become, mon
         z.send("__subscribe", {"topics": ["a"], "patience": 60.0})
         await z.until_joined(hub)
         await publishes(x, swarm, 100)
-        says(y, x, 10_000)
-        says(z, x, 1)
-        await until(lambda: len(member_positions(swarm.pacing, (x.node_id, EPOCH))) == 2)
-        await publishes(x, swarm, FAR)
-        await until(lambda: may_send(x) == FAR)
+        says(y, x, 100)
+        await until(lambda: swarm.membership.progress.next_due() is not None)
         z.stop_reading()  # or it would report the loss of its parent, and so be back
         await become(hub, "z", ABSENT)
-        await until(lambda: may_send(x) > FAR)
+        await until(lambda: has_all_reports(hub, "a"))
         async with a_gossip_peer(hub, "new", reports=False) as new:
             new.subscribe("a")
             named = {one["id"] for one in (await new.receive("topic.swarm"))["bootstrap"]}

@@ -16,7 +16,6 @@ from broker.protocol.gossip.membership import (
     ISOLATION_TIMEOUT,
     MIGRATION_TIMEOUT,
     NEIGHBOUR_RESET_PERIOD,
-    OVERRUN_REPORT_INTERVAL,
     Assign,
     Dismissed,
     Effect,
@@ -32,7 +31,6 @@ from broker.protocol.gossip.membership import (
     MembershipTick,
     MessageReceived,
     NeighbourChanged,
-    Overrun,
     Resubscribe,
     SendState,
     SwarmRefused,
@@ -120,17 +118,6 @@ def test_a_further_invitation_changes_no_link_unless_it_has_another_place() -> N
     machine.handle(HubUp(), 3.0)
     assert machine.handle(told(place=None), 3.1) == [], "a restarted hub has yet to grant the claims"
     assert machine.handle(told(place=PLACES[2]), 3.2) == [Assign("x", PLACES[2]), SendState(1, True, 1)]
-
-
-def test_an_overrun_is_reported_once_a_wave_and_only_when_joined() -> None:
-    machine = joined()
-    assert machine.handle(Overrun("x"), 1.0) == [SendState(1, True, 1, lagged=True, parent=HUB)]
-    assert machine.handle(Overrun("x"), 1.0 + OVERRUN_REPORT_INTERVAL / 2) == []
-    assert machine.handle(Overrun("y"), 2.0) == []
-    assert machine.handle(Overrun("x"), 2.0) == [SendState(1, True, 1, lagged=True, parent=HUB)]
-    machine.handle(HubDown(), 3.0)
-    assert machine.handle(Overrun("x"), 4.0) == []
-    assert invited().handle(Overrun("x"), 1.0) == []
 
 
 def test_a_spoke_without_neighbours_does_not_publish_and_soon_reports_it() -> None:

@@ -230,3 +230,20 @@ def test_the_silence_of_all_members_holds_a_burst_up_only_at_a_hub_with_few_chil
     assert progress.held_up_at(1.0, is_narrow=True) is None
     assert progress.held_up_at(1.5, is_narrow=True) == 0
     assert progress.held_up_at(1.5, is_narrow=False) is None
+
+
+@pytest.mark.parametrize(("events", "lagging"), [(WINDOW_BYTES // CHECKPOINT_BYTES, [0]), (2, [])])
+def test_a_member_keeps_the_window_closed_for_at_most_its_max_block(events, lagging):
+    progress = swarm(events)
+    report(progress, PEERS[1:], events, 0.0)
+    moved = {}
+    for now in (0.25, 0.5, 0.75, 1.0):
+        found = progress.check(now, has_room=False, max_block=lambda _peer: 1.0)
+        moved[now] = [one.peer for one in found if one.remedy == "stream"]
+    assert moved == {0.25: [], 0.5: [], 0.75: [], 1.0: lagging}
+
+
+def test_members_that_are_slow_together_stay_in_the_swarm_beyond_their_max_block():
+    progress = swarm(WINDOW_BYTES // CHECKPOINT_BYTES)
+    for now in (0.25, 0.5, 0.75, 1.0):
+        assert progress.check(now, has_room=False, max_block=lambda _peer: 0.0) == []

@@ -3,7 +3,6 @@
 import pytest
 
 from broker.protocol.codec import decode
-from broker.protocol.gossip.references import EventReferences
 from broker.protocol.topics.resent import ResentEvents
 
 SEQUENCE = "a", "publisher", "epoch"
@@ -27,10 +26,3 @@ def test_only_the_metadata_changes(frame):
 
 def test_later_events_and_those_at_the_size_limit_stay_as_they_are():
     assert marked(FRAME, seq=3) == marked(FRAME, limit=len(FRAME)) == FRAME
-
-
-def test_a_marked_event_still_matches_its_signed_reference():
-    references = EventReferences(bytes)
-    references.add((*SEQUENCE, 1), (len(FRAME), FRAME))
-    assert not references.verify((*SEQUENCE, 1), marked(FRAME.replace(b"5", b"6")))
-    assert references.verify((*SEQUENCE, 1), marked(FRAME))

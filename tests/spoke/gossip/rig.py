@@ -167,11 +167,6 @@ def inject_frame(spoke: Spoke, frame: bytes) -> None:
     spoke._link.batch_done(1)
 
 
-def inject_overrun(spoke: Spoke) -> None:
-    """Notify the spoke that its first swarm has overrun it."""
-    spoke._swarms.lagged(next(iter(spoke._swarms._handles)))
-
-
 def capture_repair_responses(
     spoke: Spoke, send: Callable[[list[bytes]], bool], control: Callable[[str, Any], None]
 ) -> None:
@@ -188,7 +183,7 @@ def exhaust_repair_rate(spoke: Spoke) -> None:
 def deaf(spoke: Spoke) -> Iterator[None]:
     """Drop the batches that a spoke receives by gossip, as in an overrun. Heads still arrive."""
     take = swarms_of(spoke).accept_batch
-    swarms_of(spoke).accept_batch = lambda *_batch: None  # type: ignore[method-assign]
+    swarms_of(spoke).accept_batch = lambda *_batch, **_how: None  # type: ignore[method-assign]
     try:
         yield
     finally:

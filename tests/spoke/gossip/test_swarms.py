@@ -17,13 +17,11 @@ from broker.errors import TopicError
 from broker.events import Event
 from broker.protocol.ticket import Ticket
 from broker.spoke.gossip.swarms import SpokeSwarms
-from broker.spoke.topics.publisher import SWARM_ACK_TIMEOUT
 from tests.hub.gossip.rig import GossipPeer
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, cut, spokes, until
 from tests.spoke.gossip.rig import (
     NO_GOSSIP,
     TOPIC,
-    inject_overrun,
     link_of,
     publish,
     publisher_of,
@@ -363,7 +361,7 @@ async def test_a_publisher_whose_key_an_idle_program_has_too_is_acknowledged_and
         ):
             for number in range(20):
                 await author.publish(TOPIC, number, carrier="gossip")
-            await author.flush(SWARM_ACK_TIMEOUT / 2)
+            await author.flush(TIMEOUT)
             await reader.expect(range(20))
             await until(lambda: "share one key" in caplog.text)
             await asyncio.sleep(0)
@@ -433,22 +431,6 @@ async def test_cut_off_from_the_hub_and_back_it_misses_nothing() -> None:
             assert reader.events.verdicts[0].lost == ()
 
 
-@pytest.mark.slow
-async def test_events_that_the_hub_misses_in_the_swarm_are_resent_by_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This happens if a publisher's clock is set back across a restart, so that its batches look stale to everybody."""
-    monkeypatch.setattr("broker.spoke.topics.publisher.SWARM_ACK_TIMEOUT", 1.0)
-    async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
-        await publish(a, range(50))
-        await rb.expect(range(50))
-        await a.flush(TIMEOUT)
-        monkeypatch.setattr(swarms_of(a), "publish", lambda *_batch: True)  # nobody takes it
-        await publish(a, range(50, 900))
-        await a.flush(TIMEOUT)
-        for reader in (rb, rc):
-            await reader.expect(range(900))
-            assert reader.events.verdicts[0].lost == ()
-
-
 def test_a_spoke_without_a_ticket_uses_the_default_message_size() -> None:
     options, place = SpokeOptions(), Ticket("a" * 64)
     assert options.message_bytes(None) == GossipConfig().message_bytes == 32_768
@@ -464,18 +446,7 @@ async def test_the_gossip_message_size_comes_from_the_ticket() -> None:
         await theirs.expect(["x" * 6_000])
         assert MetricValues(hub)("protocol_errors_total", code="no_swarm") == 0
         assert two.carrier(TOPIC) == "gossip"
-        assert swarms_of(one).message_bytes(TOPIC) > 6_000
-
-
-async def test_an_overrun_spoke_reports_it_to_the_hub() -> None:
-    async with swarm_of(2) as (hub, (one, two)), reading(two) as theirs:
-        await publish(one, [1])
-        await theirs.expect([1])
-        swarm = hub.router.swarms.by_topic[TOPIC]
-        before = swarm.pacing.size
-        await until(lambda: two.carrier(TOPIC) == "gossip")
-        inject_overrun(two)
-        await until(lambda: swarm.pacing.size < before)
+        assert two.gossip_counts()["chunks_in"] == 0
 
 
 async def test_swarms_of_a_spoke_beyond_the_bound_are_counted_and_come_by_stream(
