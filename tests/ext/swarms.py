@@ -99,7 +99,7 @@ def receive_events(node: Node, swarm: ext.Swarm, last: int, author: str | None =
     """Wait for ``last`` events, and return them by sequence number. Asserts that there are no duplicates."""
     got: dict[int, Frame] = {}
     while len(got) < last:
-        item = node.wait(ext.BATCH, conn=swarm.id)
+        item = node.wait(ext.BATCH, ext.HUB_BATCH, conn=swarm.id)
         assert author in (None, item[2])
         assert item[3] == EPOCH
         for seq, frame in enumerate(item[5], item[4]):

@@ -267,7 +267,7 @@ def test_a_hub_publishes_on_behalf_of_others_and_nobody_else_does() -> None:
         wait_until(lambda: at_b.counters()["not_allowed"] == 1)
         at_b.allow(hubs=[a.node_id], authors=None)
         assert at_a.publish(EPOCH, 2, [event(author, 2)], author=author)
-        assert b.wait(ext.BATCH)[2:] == (author, EPOCH, 2, [event(author, 2)])
+        assert b.wait(ext.HUB_BATCH)[2:] == (author, EPOCH, 2, [event(author, 2)])
         assert ext.BATCH not in b.kinds()
 
 

@@ -105,6 +105,7 @@ SWARM_STATE: Final = {
     "parent": NODES[1],
     "place": {"number": 1, "parent": NODES[1], "children": NODES[2:], "spares": NODES[:1]},
     "mode": "standby",
+    "parent_ms": 5,
 }
 """The optional fields of a member's ``topic.swarm``."""
 GOSSIP_ADDRESSES: Final = (

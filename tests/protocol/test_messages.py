@@ -39,7 +39,7 @@ RIGHT = {
     },
     m.HeadMessage: {"topic": "t", "author": NODE, "epoch": EPOCH, "seq": 0, "baseline": True},
     m.ProgressMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "first": 2, "acked": 3, "gossip": 1, "outbox": True},
-    m.AckMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "window": 0, "storeless": True},
+    m.AckMessage: {"topic": "t", "epoch": EPOCH, "seq": 4, "storeless": True},
     m.FlushMessage: {"own": ["t"]},
     m.RepairMessage: RANGE,
     m.LostMessage: RANGE,

@@ -1,4 +1,4 @@
-"""On a shared log, a subscription with ``since="last"`` gets the events of all hubs in the log's order."""
+"""On a shared log, a subscription gets the events of all hubs in the log's order."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -32,8 +32,8 @@ async def test_devices_at_both_hubs_follow_the_log_when_publishers_race(two, mod
     async with (
         spokes(place(hubs[0]), "a") as [a],
         spokes(place(hubs[1]), "b") as [b],
-        a.subscribe("t", since="last") as at_a,
-        b.subscribe("t", since="last") as at_b,
+        a.subscribe("t", since="start") as at_a,
+        b.subscribe("t", since="start") as at_b,
     ):
         assert [details(await take(one, 1)) for one in (at_a, at_b)] == [["first"]] * 2
         states = [hub.router.topics.by_name["t"] for hub in hubs]
@@ -76,11 +76,16 @@ async def test_a_device_that_moves_to_another_hub_catches_up_in_order(two):
 
 
 @pytest.mark.parametrize("outage", ["kill", "freeze"])
-async def test_delivery_goes_on_without_redis(two, server, outage):
-    _, (near, far) = two
+async def test_delivery_goes_on_without_redis_except_to_subscribers_of_last_values(two, server, outage):
+    hubs, (near, far) = two
     await near.publish("t", 0, confirm=True)
-    async with far.subscribe("t", since="last") as events, AsyncExitStack() as stack:
-        await take(events, 1)
+    async with (
+        far.subscribe("t") as events,
+        spokes(place(hubs[1]), "kiosk") as [kiosk],
+        kiosk.subscribe("t", since="last") as values,
+        AsyncExitStack() as stack,
+    ):
+        await take(values, 1)
         await events.settle(TIMEOUT)
         if outage == "kill":
             server.kill()
@@ -89,6 +94,10 @@ async def test_delivery_goes_on_without_redis(two, server, outage):
             stack.enter_context(server.frozen())
         await near.publish("t", 1)
         assert details(await take(events, 1)) == [1]
+        await kiosk.call("hub.topics")
+        assert not values.queued
+        await stack.aclose()
+        assert details(await take(values, 1)) == [1]
 
 
 async def test_a_log_reader_starts_with_the_value_that_another_hub_has_just_acknowledged(two, monkeypatch):

@@ -103,6 +103,10 @@ class SubscriptionRecord:
     arrived: dict[Key, set[int]] = field(default_factory=dict)
     read: dict[Key, list[int]] = field(default_factory=dict)
     in_order_read: list[tuple[Key, int]] = field(default_factory=list)
+    ended_on: dict[str, tuple[Key, int]] = field(default_factory=dict)
+    read_without_hub: set[tuple[Key, int]] = field(default_factory=set)
+    """The events that reached the subscription by gossip while its spoke had no hub."""
+    has_reconnected: bool = False
     dropped: dict[Key, set[int]] = field(default_factory=dict)
     reported_lost: dict[Key, set[int]] = field(default_factory=dict)
     expired: dict[Key, set[int]] = field(default_factory=dict)
@@ -304,6 +308,7 @@ class Checker:
     def on_read(self, record: SubscriptionRecord, event: Event) -> None:
         """Record that the application has read an event, and check its order and content."""
         read = record.read.setdefault(event.key, [])
+        record.ended_on[event.key[0]] = event.key, event.seq
         if read and event.seq <= read[-1]:
             what = "again" if event.seq in read else "late"
             raise Failure(f"{record.name}: {_describe(event.key)} {event.seq} {what}, after {read[-1]}")
@@ -322,6 +327,14 @@ class Checker:
             self.resumes.on_read(record, event.key, event.seq)
         read.append(event.seq)
         record.in_order_read.append((event.key, event.seq))
+
+    def on_read_again(self, record: SubscriptionRecord, event: Event) -> None:
+        """Record that the application has read the hub's last value a second time, and check that it had to."""
+        topic = event.key[0]
+        if record.since != "last" or not record.has_reconnected or record.ended_on.get(topic) == (event.key, event.seq):
+            raise Failure(f"{record.name}: {_describe(event.key)} {event.seq} again, without a reason")
+        record.ended_on[topic] = event.key, event.seq
+        self.count("last values read again")
 
     def on_dropped(self, record: SubscriptionRecord, event: Event) -> None:
         record.dropped.setdefault(event.key, set()).add(event.seq)

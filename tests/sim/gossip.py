@@ -103,8 +103,6 @@ class Gossip:
         self.counts: dict[str, int] = {}
         self.published_up_to: dict[tuple[str, str, str], int] = {}
         """The highest number of each sequence that was published to a swarm."""
-        self.unordered: set[tuple[tuple[str, str, str], int]] = set()
-        """The events that were published to a swarm by their own publisher, and so have no place in the hub's order."""
         self.heard_by: dict[tuple[tuple[str, str, str], int], set[str]] = {}
         """By event, the hubs that it has reached through a swarm."""
 
@@ -317,8 +315,6 @@ class SimSwarm:
         self._open.append((author or self.endpoint.node_id, epoch, first_seq, list(frames)))
         key, last = (self.topic, author or self.endpoint.node_id, epoch), first_seq + len(frames) - 1
         self.gossip.published_up_to[key] = max(last, self.gossip.published_up_to.get(key, 0))
-        if author is None:
-            self.gossip.unordered.update((key, seq) for seq in range(first_seq, last + 1))
         self._waiting += len(frames)
         if not self._closing:
             self._closing = True

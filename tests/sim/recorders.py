@@ -44,7 +44,13 @@ class RecordedSequences(Sequences[Any]):
     record: SubscriptionRecord | None = None
     known_at_hub: Callable[[], Iterable[tuple[Key, int]]] = staticmethod(tuple)
     """Callback that lists the events for which the spoke's hub could have answered a repair request."""
+    has_hub: Callable[[], bool] = staticmethod(lambda: True)
     _inside = False
+
+    def on_resubscribe(self, now: float, *, reconnected: bool = True) -> None:
+        if self.record is not None:
+            self.record.has_reconnected |= reconnected
+        super().on_resubscribe(now, reconnected=reconnected)
 
     def on_event(
         self, topic: str, publisher: str, epoch: str, seq: int, item: Any, now: float, **options: Any
@@ -113,6 +119,8 @@ class RecordedSequences(Sequences[Any]):
         else:
             for seq in numbers:
                 self.checker.on_arrived(self.record, key, seq)
+                if seq >= self.next_seq(key) and not self.has_hub():
+                    self.record.read_without_hub.add((key, seq))
 
     def _record_head(self, key: Key, seq: int) -> None:
         if self.record is not None:

@@ -10,7 +10,6 @@ import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import replace
-from itertools import pairwise, product
 from typing import Any
 
 from broker.config import ScopeConfig
@@ -20,6 +19,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from tests.sim.call_checker import CallChecker
 from tests.sim.checker import Checker, Key, lost_numbers
+from tests.sim.delivery_order import check_delivery_order
 from tests.sim.gossip import Gossip
 from tests.sim.groups import GroupWorkload
 from tests.sim.hub import SimHub, config
@@ -556,7 +556,7 @@ class Run:
             hub.check_metrics(len(self.checker.accepted_by.get(hub.name, ())))
         self._check_hubs_agree()
         self._check_turns()
-        self._check_last_values()
+        check_delivery_order(self)
         if self.groups:
             self.groups.check_final()
         if (
@@ -590,28 +590,6 @@ class Run:
                         raise Failure(
                             f"{one.name}: was told that {key[0]} {sorted(there)[:5]} are lost, which are stored"
                         )
-
-    def _check_last_values(self) -> None:
-        """Check that each ``since="last"`` subscription has read its events in the hub's order, unless
-        docs/reference/guarantees.md says that it need not."""
-        history = self.checker.verdicts.by_process[self.hubs["h1"].name]
-        carriers = {
-            self.scenario.hub_spec.carrier,
-            *(it.args[0] for it in self.scenario.actions if it.kind == "reload"),
-        }
-        has_large = "gossip" in carriers and "events in chunks" in self.gossip.counts
-        has_forgotten = len(self.checker.verdicts.histories) > 1 or history.accepted_twice or history.unstored
-        if self.gossip.unordered or has_large or has_forgotten:
-            return
-        for one, topic in product(self.checker.records, TOPICS):
-            if one.since == "last" and one.covers(topic) and not one.sub.why:
-                read = [event for event in one.in_order_read if event in history.index and event[0][0] == topic]
-                # Events that waited behind lost ones only have to come before the last.
-                for before, after in product(read, read[-1:]) if one.lost else pairwise(read):
-                    if history.index[before] > history.index[after]:
-                        first, second = (f"{seq} of {self.names[key[1]]}" for key, seq in (before, after))
-                        raise Failure(f"{one.name}: read {first} before {second}, unlike the hub's order")
-                self.checker.count("subscriptions in the hub's order")
 
     def _check_turns(self) -> None:
         """Check that every hub process has kept the order of what was published in turn at one hub."""

@@ -16,7 +16,6 @@ from typing import Any, cast
 from broker.errors import FrameError
 from broker.events import Event as PublicEvent
 from broker.protocol.codec import decode, encode
-from broker.protocol.messages import ReplayMessage
 from broker.protocol.registration import GossipAddress, Operation, Registration, parse, to_detail
 from broker.protocol.ticket import Ticket
 from broker.protocol.topics.publication import PublicationLimits
@@ -222,6 +221,7 @@ class SimSpoke(Process):
         if before is not None and since is not spec.since:
             record.before = self.record_of(before)
         sequences.record = self.checker.add_subscription(record)
+        sequences.has_hub = lambda: self.subscriptions.connected
         sequences.known_at_hub = lambda: self._known_at_hub(self)
         self.subs.append(sub)
         self.specs.append(spec)
@@ -293,6 +293,9 @@ class SimSpoke(Process):
                 event = run_now(sub.__anext__())
                 meta = event.meta
                 read = Event(event.type, meta["author"], meta["epoch"], meta["seq"], event.detail)
+                if meta.get("again"):
+                    self.checker.on_read_again(self.record_of(sub), read)
+                    continue
                 self.checker.on_read(self.record_of(sub), read)
                 self.on_read(read)
         self._schedule_read()
@@ -324,7 +327,7 @@ class SimSpoke(Process):
         capabilities = (BEGIN,) if self.spec.is_basic else (BEGIN, PENDING, STARTS, STARTS_AT_LAST)
         gossips = self.link.options.gossip
         if gossips:
-            capabilities += (*GOSSIP_CAPABILITIES, ReplayMessage.TYPE)
+            capabilities += GOSSIP_CAPABILITIES
         registration = Registration(
             operations=operations,
             name=self.name,

@@ -22,16 +22,15 @@ from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.replay import Replay
 from broker.hub.topics.state import ReadBatch, TopicState, lost_frame
 from broker.hub.topics.stored_frames import StoredFrames, frames_for_range
+from broker.protocol.messages import RepairedMessage
 from broker.protocol.topics.cursor import Cursor, RingSequence
-from broker.protocol.topics.patterns import SubscriptionTable
-from broker.protocol.topics.positions import RingSince
+from broker.protocol.topics.positions import Origin, RingSince
 from broker.protocol.topics.trie import TopicTrie
-from broker.runtime.clock import Alarm
 
-__all__ = ["Backlog", "SharedBacklog"]
+__all__ = ["Backlog"]
 
-ORDER_TIMEOUT: Final = 1.0
-"""Seconds without an answer from the log after which subscribers that need its order get tentative events instead."""
+MAX_REPAIRED_ROWS: Final = 64
+"""Maximum number of stored rows in one batch of a repair. Each needs a further read, for its predecessor."""
 MAX_QUEUED_GAPS: Final = 8_192
 """Maximum number of one subscriber's requests for missing events that wait for a store read: enough for one for each
 publisher of a topic. The subscriber repeats any further ones."""
@@ -381,6 +380,28 @@ class Backlog(LaggingSubscribers):
         super().on_disconnected(peer)
         self._connections.pop(peer, None)
 
+    def send_last(self, state: TopicState, peer: int, subscription: str) -> None:
+        """Send one subscription a topic's last event, which it may have had before."""
+        ring = state.ring
+        end = ring.next_index
+        if (last := ring.origin_before(end)) is None:
+            return
+
+        def send(frame: bytes) -> None:
+            if ring.next_index == end and len(frame) <= self._sessions.max_frame_bytes:
+                notice = RepairedMessage(state.topic, *last, last.seq, last=subscription)
+                if self.try_send(peer, [notice.frame(), frame]):  # or else it asks again
+                    self.count_read(state, peer, 1)
+
+        def found(rows: list[StoredRun]) -> None:
+            if rows and rows[-1].end == end and rows[-1].frames and peer in self._sessions:
+                send(rows[-1].frames[-1])
+
+        if len(ring):
+            send(ring.newest_frame())
+        elif state.stored and not self.is_waiting(peer):
+            self._store.read(state.topic, end - 1, found)
+
     # Store reads.
 
     def _is_blocked(self, peer: int) -> bool:
@@ -491,10 +512,26 @@ class Backlog(LaggingSubscribers):
             begin = first
             last = min(gap.last, continued.first - 1) if continued else gap.last
 
+        rows_before: dict[int, StoredRun | None] = {}
+
+        def read(store: StoreReader) -> list[StoredRun]:
+            runs = store.find(*key, begin, MAX_RUN_BYTES)[:MAX_REPAIRED_ROWS]
+            for index in (run.start for run in runs if run.start and run.first <= last):
+                rows_before[index] = store.rows_at({topic.name: index - 1}, None)[topic.name]
+            return runs
+
+        def predecessor(run: StoredRun) -> Origin | None:
+            row = rows_before.get(run.start)
+            # A subscriber would take a sequence that the hub has forgotten for one that it has missed.
+            if row is None or row.end != run.start or not state.ring.sequences.get(row.publisher, row.epoch):
+                return None
+            return Origin(row.publisher, row.epoch, row.last)
+
         def send(record: RingSequence, start: int, runs: list[StoredRun], before: list[bytes]) -> None:
+            self.omissions.name_all(state, [peer])
             until = min(last, runs[-1].last) if runs else last
             self._store.report_damaged(runs)
-            frames, events, lost = frames_for_range(self._store, topic, record, start, until, runs)
+            frames, events, lost = frames_for_range(self._store, topic, record, start, until, runs, predecessor)
             self.send_in_order(peer, [*before, *frames], {state: events})
             self.count_lost(state, peer, lost)
             if until < gap.last:
@@ -511,44 +548,5 @@ class Backlog(LaggingSubscribers):
                 self._repair(peer, *key, first, gap.last)
             self._answer_sync(peer)
 
-        self._store.query(lambda store: store.find(*key, begin, MAX_RUN_BYTES), self._end_read(connection, peer, found))
+        self._store.query(read, self._end_read(connection, peer, found))
         return True
-
-
-class SharedBacklog(Backlog):
-    """The `Backlog` of a hub on a shared log, where another hub may commit an event before those that this one has
-    accepted. So subscribers that need the hub's order wait for the log."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.ordered = SubscriptionTable(self._on_ordered_pattern)
-        self.awaits_log = self._awaits_log
-        self._unordered: dict[TopicState, None] = {}
-        """The topics in which subscribers may be waiting for the log to order tentative events."""
-        self._order_alarm = Alarm(self._clock, self._check_unordered)
-
-    def _on_ordered_pattern(self, pattern: str, is_subscribed: bool) -> None:
-        (self._store.require if is_subscribed else self._store.release)(pattern)  # for prompt commits and polls
-
-    def _awaits_log(self, state: TopicState) -> bool:
-        store = self._store
-        if not (state.stored and self.ordered.has_match(state.topic) and store.has_other_hubs()):
-            return False
-        now = self._clock.monotonic()
-        if state not in self._unordered:
-            self._unordered[state] = None
-            self._order_alarm.set(now + ORDER_TIMEOUT)
-        return not store.failure and now < (store.commit_started or now) + ORDER_TIMEOUT
-
-    def _check_unordered(self) -> None:
-        """Deliver the tentative events that need wait no longer, because the log is away or has no other hub."""
-        unordered = self._unordered
-        self._unordered = {}
-        for state in unordered:
-            if self._registry.by_name.get(state.topic) is state:
-                self.feed_all(state)
-                state.ingress.on_settled()
-        self._schedule_flush()
-
-    def stop(self) -> None:
-        self._order_alarm.cancel()

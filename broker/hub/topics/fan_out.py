@@ -53,18 +53,12 @@ class FanOut:
         """Have a function called when a topic's new events are sent, with those that were published at this hub."""
         self._listeners.append(listener)
 
-    def send_pending(self, state: TopicState) -> Sequence[int]:
-        """Send a topic's new events to its live subscribers, and return the subscribers that fell behind.
-
-        Those had a full queue and got none of the events. Call this through `LaggingSubscribers.flush_topic`, which
-        first sends the messages that must precede the events.
-        """
+    def take_pending(self, state: TopicState) -> list[bytes]:
+        """Count a topic's new events as published, and return them for `send`."""
         pending = state.pending
         counters = state.counters
         state.pending = []
         self._registry.on_fanned_out(state)
-        members = len(state.fan_out_set)
-        fell_behind = state.fan_out_set.send(pending) if members else []
         count = len(pending)
         size = sum(map(len, pending))
         state.published += count
@@ -77,7 +71,17 @@ class FanOut:
         state.replicated = 0
         counters.totals.events += count
         counters.totals.bytes += size
-        counters.delivered += count * (members - len(fell_behind))
+        return pending
+
+    def send(self, state: TopicState, frames: list[bytes]) -> Sequence[int]:
+        """Send events to a topic's live subscribers, and return those that had a full queue and got none.
+
+        Call this through `LaggingSubscribers`, which first sends the messages that must precede the events.
+        """
+        if not (members := len(state.fan_out_set)):
+            return ()
+        fell_behind = state.fan_out_set.send(frames)
+        state.counters.delivered += len(frames) * (members - len(fell_behind))
         return fell_behind
 
     def schedule_acks(self, state: TopicState) -> None:

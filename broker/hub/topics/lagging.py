@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 from broker import _gossip_ext as ext
@@ -20,7 +21,7 @@ from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.omissions import Omissions
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import RangeResult, ReadBatch, TopicState, begin_frame, head_frames, lost_frame
-from broker.protocol.messages import SyncMessage
+from broker.protocol.messages import FollowsMessage, PendingMessage, RepairedMessage, SyncMessage
 from broker.protocol.topics.cursor import ReadResult, RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import SequenceStart
@@ -43,6 +44,9 @@ MAX_QUEUED_REPAIRS = 512
 MAX_QUEUED_NOTICES = 1_000
 """Maximum number of control messages about publishers' sequence numbers that wait for capacity in one subscriber's send
 queue. At the limit the connection is closed, and the spoke reconnects and subscribes again."""
+
+MAX_NOTICE_BYTES = 4_096
+"""The size up to which waiting control messages count as one, such as the replies to thousands of subscriptions."""
 
 MAX_CACHED_REPAIRS = 64
 """Maximum number of cached replies to subscribers' requests for missing events: 16 MiB in the worst case."""
@@ -130,10 +134,10 @@ class LaggingSubscribers:
         self.supports_pending: set[int] = set()
         """The subscribers that understand ``topic.pending``, the reply that requested events are still on their way
         from the publisher."""
-        self.ordered = SubscriptionTable()
-        """The subscribed patterns for which each connection needs the hub's order across publishers (ordered.py)."""
-        self.awaits_log: Callable[[TopicState], bool] | None = None
-        """On a shared log, returns whether those subscribers must wait for the log to order a topic's events."""
+        self.from_last = SubscriptionTable()
+        """The patterns to which each connection has subscribed from the last values."""
+        self.withholding: dict[TopicState, None] = {}
+        """The topics whose live subscribers wait for a commit (commits.py)."""
         self._unread_topics: dict[int, set[str]] = {}
         """By connection, the topics whose unread events are sent to it when its send queue drains."""
         self._repairs: dict[int, deque[tuple[str, str, str, int, int]]] = {}
@@ -189,12 +193,19 @@ class LaggingSubscribers:
             self._announce_new_sequences(state)
         if not state.counters.labelled:  # these events may earn the topic its own label in the metrics
             state.counters = self._metrics.topic_with_events(state.topic, state.ingress.name, count)
-        # A shared log may yet put another hub's events before these. Subscribers that need its order wait for it.
-        if self.awaits_log is not None and self.awaits_log(state):
-            live = [peer for peer in self.ordered.match(state.topic) if peer in state.fan_out_set]
-            self._hold(state, live, state.ring.next_index - count)
-        if fell_behind := self._fan_out.send_pending(state):
-            self.on_fell_behind(state, fell_behind, state.ring.next_index - count)
+        index = state.ring.next_index - count
+        is_withheld = state.durable and self._withhold(state, index)
+        frames = self._fan_out.take_pending(state)
+        if not is_withheld and (fell_behind := self._fan_out.send(state, frames)):
+            self.on_fell_behind(state, fell_behind, index)
+
+    def _withhold(self, state: TopicState, index: int) -> bool:
+        """Return whether a durable topic's events from the log position ``index`` on must wait for their commit."""
+        return False
+
+    def awaits_commit(self, state: TopicState, peer: int | None = None) -> bool:
+        """Return whether a subscriber or, without ``peer``, the topic's swarm gets only committed events."""
+        return False
 
     def queue_reply(self, peer: int, frames: Iterable[bytes]) -> None:
         """Queue frames of the reply to a subscribe request, for `send_replies`."""
@@ -208,19 +219,15 @@ class LaggingSubscribers:
             if not self.try_send(peer, frames):  # the reply overtakes queued events, which may be of any sequence
                 self.send_now(peer, [*self.omissions.take_all(peer), *frames])
 
-    def announce(self, state: TopicState, rows: list[SequenceStart], pending: int = 0) -> None:
+    def announce(self, state: TopicState, rows: list[SequenceStart]) -> None:
         """Tell all subscribers of a topic (live, lagging and gossip) the first and newest sequence number of the
-        publishers in ``rows``.
-
-        ``pending`` is the number of events that are already in the topic's ring buffer, but that live subscribers will
-        be sent only after this announcement.
-        """
+        publishers in ``rows``."""
         sent = state.without_unsent(rows)  # see `rows_for`
         if sent != rows:  # send the full ranges first: events that a later range adds would count as repaired
             self.send_ranges(state, self.supports_pending.intersection(state.fan_out_set.members()), rows)
         frames = [begin_frame(state.topic, sent), *head_frames(state.topic, sent, with_baseline=True, with_newest=True)]
         if fell_behind := state.fan_out_set.send(frames):
-            self.on_fell_behind(state, fell_behind, state.ring.next_index - pending)
+            self.on_fell_behind(state, fell_behind, state.live_index)
         self.send_ranges(state, {*state.lagging, *state.gossip_subscribers}, rows)
 
     def _announce_new_sequences(self, state: TopicState) -> None:
@@ -232,7 +239,7 @@ class LaggingSubscribers:
         started = sequences.late_starts
         sequences.late_starts = []
         rows = [SequenceStart(one.publisher, one.epoch, one.first, one.first - 1) for one in started]
-        self.announce(state, rows, len(state.pending))
+        self.announce(state, rows)
 
     def announce_forgotten_sequences(self, state: TopicState) -> None:
         """Send a topic's lagging and gossip subscribers the final range of sequence numbers of each publisher that the
@@ -271,21 +278,47 @@ class LaggingSubscribers:
         for peer in self._start_lagging(state, state.fan_out_set.members(), index):
             state.fan_out_set.remove(peer)
 
-    def on_reordered(self) -> None:
-        """Drop the cached batches, because some log positions now hold other events."""
+    def on_reordered(self, state: TopicState, index: int) -> None:
+        """Handle the news that a topic's log positions from ``index`` on hold other events than before."""
         self._packed.clear()
+        if state.withheld_from is not None:
+            state.withheld_from = min(state.withheld_from, index)
 
     def hold_back(self, state: TopicState) -> None:
         """Pause a topic's delivery by stream until `end_hold_back`, so that its gossip swarm gets all of the hub's
         outgoing bandwidth."""
         self.flush_topic(state)
         state.swarm_first = True
-        self._hold(state, state.fan_out_set.members(), state.ring.next_index)
+        self._hold(state, state.fan_out_set.members(), state.live_index)
 
     def _hold(self, state: TopicState, peers: Sequence[int], index: int) -> None:
         for peer in self._start_lagging(state, peers, index):
             state.fan_out_set.remove(peer)
             state.held_back.add(peer)
+
+    def single_out(self, state: TopicState, peer: int) -> None:
+        """Prepare to move a subscriber's place in a topic's stream. Call `flush_topic` first.
+
+        A live subscriber may still be owed withheld events. A swarm's member may lack any event so far.
+        """
+        if peer in state.fan_out_set and state.withheld_from is not None:
+            self._hold(state, [peer], state.withheld_from)
+        elif peer in state.gossip_subscribers and peer not in state.lagging:
+            self.send_in_order(peer, self.follows_frames(state, peer))
+
+    def follows_frames(self, state: TopicState, peer: int) -> list[bytes]:
+        """Return the notice that what a subscriber's stream brings next comes after all live events so far."""
+        if (previous := state.ring.origin_before(max(state.live_index, state.ring.first_index))) is None:
+            return []
+        self.omissions.name_all(state, [peer])
+        return [FollowsMessage(state.topic, previous).frame()]
+
+    def start_live(self, state: TopicState, peer: int) -> None:
+        """Send a new subscriber a topic's events from now on, and not those that the others still wait for."""
+        if state.withheld_from is None:
+            state.fan_out_set.add(peer)
+        elif peer not in state.fan_out_set:
+            self._hold(state, [peer], state.ring.next_index)
 
     def skip_gossiped(self, state: TopicState, index: int) -> None:
         """End `hold_back` for the swarm's members, which get the events from the log position ``index`` by gossip."""
@@ -355,7 +388,8 @@ class LaggingSubscribers:
             caught_up = False
             if (batch := state.lagging[peer]) is None:
                 batch = state.lagging[peer] = self.read_ring(state, peer)
-                caught_up = (cursor := state.ring.cursor(peer)).caught_up and not cursor.reads_store
+                cursor = state.ring.cursor(peer)
+                caught_up = cursor.index == state.live_index and not cursor.reads_store
             if not self.send_batch(state, peer):
                 break
             if caught_up:
@@ -386,8 +420,7 @@ class LaggingSubscribers:
 
     def readable_end(self, state: TopicState, peer: int) -> int:
         """Return the log position before which a subscriber may be sent a topic's events."""
-        waits = self.awaits_log is not None and self.ordered.matches(peer, state.topic) and self.awaits_log(state)
-        return state.ring.stored if waits else state.ring.next_index
+        return state.ring.stored if self.awaits_commit(state, peer) else state.ring.next_index
 
     def read_ring(self, state: TopicState, peer: int, max_bytes: int = MAX_READ_BYTES) -> ReadBatch:
         """Read a lagging subscriber's next batch from a topic's ring buffer. The caller must send it."""
@@ -564,6 +597,10 @@ class LaggingSubscribers:
                 self.count_reads(peer, events)
             return
         waiting = self._notices.setdefault(peer, deque(maxlen=MAX_QUEUED_NOTICES))
+        last = waiting[-1][0] if waiting and not (events or waiting[-1][1]) else None
+        if isinstance(last, list) and isinstance(frames, list) and sum(map(len, [*last, *frames])) <= MAX_NOTICE_BYTES:
+            waiting[-1] = [*last, *frames], None
+            return
         waiting.append((frames, events))
         if len(waiting) == MAX_QUEUED_NOTICES:
             self._sessions.close_slow_consumer(peer, f"{MAX_QUEUED_NOTICES} sequence announcements behind")
@@ -609,6 +646,13 @@ class LaggingSubscribers:
         if state is None:
             return  # the publisher may still reconnect and resend; the subscriber retries and finally gives up
         self.flush_topic(state)
+        self.omissions.name_all(state, [peer])  # the reply names the events' predecessors
+        sequence = state.ring.sequences.get(publisher, epoch)
+        if sequence is not None and sequence.stored < min(last, sequence.newest) and self.awaits_commit(state, peer):
+            self.send_now(
+                peer, [PendingMessage(topic, publisher, epoch, max(first, sequence.stored + 1), last).frame()]
+            )
+            last = sequence.stored
         while first <= last:
             (frames, missing, next_seq), reply = self._build_repair_reply(state, publisher, epoch, first, last)
             if not reply:
@@ -639,7 +683,8 @@ class LaggingSubscribers:
             return cached[1]
         frames, missing, _ = result = self._read_range(state, publisher, epoch, first, last)
         lost_frames = [lost_frame(state.topic, publisher, epoch, a, b) for a, b in missing]
-        whole = [*self._begin_frames(state, publisher, epoch, first), *frames, *lost_frames]
+        marked = _with_predecessors(state, publisher, epoch, first, frames)
+        whole = [*self._begin_frames(state, publisher, epoch, first), *marked, *lost_frames]
         reply = (result, self._transport.pack(whole) if frames else whole)
         if frames or missing:  # do not cache an empty reply: the events may arrive in a moment
             while len(self._repair_cache) >= MAX_CACHED_REPAIRS:
@@ -699,7 +744,7 @@ class LaggingSubscribers:
         self._unread_topics.pop(peer, None)
         self.last_watermarks.pop(peer, None)
         self.supports_pending.discard(peer)
-        self.ordered.remove_peer(peer)
+        self.from_last.remove_peer(peer)
         self._repairs.pop(peer, None)
         self._notices.pop(peer, None)
         self._syncs.discard(peer)
@@ -719,3 +764,17 @@ class LaggingSubscribers:
     def lag_of(self, peer: int) -> int:
         """Return how many events a connection is behind, summed over all topics."""
         return sum(state.ring.lag_of(peer) for state in self.topics if peer in state.lagging)
+
+
+def _with_predecessors(state: TopicState, publisher: str, epoch: str, first: int, frames: list[bytes]) -> list[bytes]:
+    """Put ``topic.repaired`` before each run of a sequence's events from the number ``first`` on that the ring has.
+    Events that wait in front of the ring have no place in the hub's order yet."""
+    sequence = state.ring.sequences.get(publisher, epoch)
+    marked: list[bytes] = []
+    rest = iter(frames)
+    for begin, end, previous in state.ring.runs_of(sequence, first, len(frames)) if sequence else ():
+        marked += (
+            RepairedMessage(state.topic, publisher, epoch, begin, end, previous).frame(),
+            *islice(rest, end + 1 - begin),
+        )
+    return [*marked, *rest]

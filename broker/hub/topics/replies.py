@@ -29,10 +29,9 @@ from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.compact_positions import Continuations, find_continuations, find_unnamed_epochs
 from broker.hub.topics.missing import MissingTopics
 from broker.hub.topics.omissions import Omission, StartRow
-from broker.hub.topics.ordered import reply_before_replay
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.requests import SubscribeRequest
-from broker.hub.topics.state import TopicState, head_frames
+from broker.hub.topics.state import TopicState, head_frames, lost_frame
 from broker.hub.topics.watermarks import Listed, StartPosition, Watermarks
 from broker.protocol.chunks import MORE, split_message
 from broker.protocol.codec import encode
@@ -155,13 +154,36 @@ class Replies:
             detail = {"at": at, "tag": tag or "", "more": True}
             lagging.queue_reply(peer, split_message("topic.begin", detail, self._chunk_bytes, cut=("at",), first=MORE))
         self._watermarks.queue_subscribe_reply(request, [] if is_time else states, None if is_time else since, listed)
-        if request.resubscribe and any(lagging.ordered.matches(peer, state.topic) for state in states):
-            reply_before_replay(lagging, peer, starts)
+        self._reply_before_rewinding(request, starts)
         for state in self._watermarks.expired_in_backlog(states, since):  # or the replay would report them again
             starts[state] = starts[state]._replace(after=state.ring.sequences.newest_evicted_index + 1)
         if request.continuations:
             return {state: _with_unnamed(state, start, request.continuations) for state, start in starts.items()}
         return starts
+
+    def _reply_before_rewinding(self, request: SubscribeRequest, starts: Mapping[TopicState, StartPosition]) -> None:
+        """Send the queued reply behind what the connection has been sent of the topics that it rewinds, so that the
+        subscription can tell where the stream is in its own order."""
+        lagging = self._lagging
+        peer = request.peer
+        if request.since is None:
+            return
+        under_way = [one for one in starts if one.is_sent_to(peer) and request.rewinds(one.topic, is_under_way=True)]
+        # With a watermark that is not valid here, the subscriber requests what it lacks, and new events must wait.
+        left = [one for one, start in starts.items() if start.since is None and not (start.push or request.settle)]
+        if not (under_way or left):
+            return
+        reply = lagging.replies.pop(peer)
+        for state in under_way:
+            if batch := state.lagging.get(peer):
+                state.lagging[peer] = None
+                lagging.send_in_order(peer, batch.frames, {state: batch.events})
+            since = starts[state].since
+            if request.resubscribe and peer in state.lagging and since is not None and not state.ring.durable:
+                lost = state.ring.evicted_after(state.ring.received_up_to(since))  # a rewind reports no losses
+                lagging.count_lost(state, peer, lost)
+                reply += (lost_frame(state.topic, *span) for span in lost)
+        lagging.send_in_order(peer, [*reply, *(frame for one in left for frame in lagging.follows_frames(one, peer))])
 
     def _name_withheld(self, request: SubscribeRequest, states: Iterable[TopicState]) -> None:
         """Tell a subscriber which last values it does not get, so that it can ask for them once they are released."""

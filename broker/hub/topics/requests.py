@@ -30,8 +30,8 @@ class SubscribeRequest:
         from_last: The subscription began at the last values, and can do without departed publishers too.
         overtakes: The request is answered before earlier ones of its connection.
         resubscribe: The subscriber already knows the sequences that existed at its watermark.
-        settle: The subscription has started on this connection, and only wants the reply. Its streams already carry
-            all its events, so they are not rewound.
+        settle: The subscription has started on this connection, and only wants the reply. Its streams and swarms
+            already carry all its events, so they are not rewound.
         only: The topic that has stopped arriving by gossip. No other needs to be rewound.
         refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
@@ -64,11 +64,9 @@ class SubscribeRequest:
         """The id that the requests of one subscription share: their tag up to the first colon."""
         return (self.tag or "").partition(":")[0]
 
-    def rewinds(self, topic: str, *, is_streamed: bool, is_gossiped: bool) -> bool:
+    def rewinds(self, topic: str, *, is_under_way: bool) -> bool:
         """Return whether a topic is sent again from the request's position, although it may be under way already."""
-        if self.only not in (None, topic):
-            return not (is_streamed or is_gossiped)
-        return not (self.settle and is_streamed)
+        return not is_under_way or (not self.settle and self.only in (None, topic))
 
     @property
     def size(self) -> int:

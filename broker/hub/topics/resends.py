@@ -87,14 +87,16 @@ class Resends:
             deadline=self._clock.monotonic() + RESEND_TIMEOUT,
         )
 
-    def defer(self, peer: int, gap: Repair) -> bool:
-        """Answer ``topic.pending`` and return True if requested events are throttled, or on their way by gossip."""
+    def defer(self, peer: int, gap: Repair, *, is_awaited: bool) -> bool:
+        """Answer ``topic.pending`` and return True if requested events are throttled, or on their way by gossip. They
+        are not if later events have come, and ``is_awaited`` says that those wait."""
         state = self._registry.by_name.get(gap.topic)
         key = (gap.publisher, gap.epoch)
         if state is None or peer not in self._lagging.supports_pending:
             return False
         is_throttled = gap.first > state.ring.newest(*key) and state.is_held(key, gap.first)
-        if is_throttled or (peer in state.gossip_subscribers and state.ingress.is_under_way(key, gap.first, gap.last)):
+        by_gossip = peer in state.gossip_subscribers and not is_awaited
+        if is_throttled or (by_gossip and state.ingress.is_under_way(key, gap.first, gap.last)):
             self._lagging.send_now(peer, [PendingMessage(*gap).frame()])
             return True
         return False

@@ -1,7 +1,7 @@
 """The `Topics` of a hub on a shared log, whose rings follow that log (docs/decisions/0041-shared-log.md).
 
 The hub knows every stored topic and its sequences. It gets the events of only those for which it has a use; the rings
-of the others skip ahead. New events are delivered at once, and are *tentative* until the log has ordered them.
+of the others skip ahead. New events are *tentative* until the log has ordered them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from broker.hub.store.shared_log import LogUpdate
 from broker.hub.store.shared_store import Followed, SharedStore
 from broker.hub.store.shared_topic import SharedTopic
 from broker.hub.store.topic_store import StoreListener
-from broker.hub.topics.backlog import SharedBacklog
 from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.topics import Topics
@@ -48,7 +47,6 @@ class SharedTopics(Topics, StoreListener):
     """Manages the topics and subscriptions of a hub whose store is a `SharedStore`."""
 
     _store: SharedStore
-    _lagging: SharedBacklog
     _watermarks: SharedWatermarks
     _losses: SharedLosses
 
@@ -103,7 +101,7 @@ class SharedTopics(Topics, StoreListener):
                 # Its former hub forwarded these topic by topic. They are resent in the order in which it published.
                 self._lagging.flush_topic(state)
                 _ring(state).forget_after(sequence, kept)
-                self._lagging.on_reordered()
+                self._lagging.on_reordered(state, state.ring.stored)
         super()._answer_head(peer, publisher, head)
         if state and state.stored:  # any tentative events of the publisher that remain are now this hub's to append
             self._store.on_appended(state.stored)
@@ -160,7 +158,6 @@ class SharedTopics(Topics, StoreListener):
 
     def stop(self) -> None:
         super().stop()
-        self._lagging.stop()
         self._impatience.cancel()
 
     # Updates of the log. Until `finish_update`, the store's head stays at a version that all topics have reached.
@@ -202,7 +199,6 @@ class SharedTopics(Topics, StoreListener):
             self._registry.account(state)
             if state.lagging and begin < topic.stored:
                 self._lagging.feed_all(state)
-            state.ingress.on_settled()
             if begin < topic.stored and not runs:
                 for peer in state.gossip_subscribers:
                     self._lagging.send_heads(state, peer)
@@ -218,6 +214,7 @@ class SharedTopics(Topics, StoreListener):
         self._lagging.flush_topic(state)
         if begin < row.next and not self._deliver(state, begin, runs):
             self._skip(state, topic, row, sequences)
+            self._lagging.on_committed(state)
             return Followed(topic, row, begin, [])
         logged: list[LoggedRun] = []
         for run in runs:
@@ -234,7 +231,8 @@ class SharedTopics(Topics, StoreListener):
                 has_moved = True
             sequence.removed = max(sequence.removed, one.removed)
         if has_moved:
-            self._lagging.on_reordered()
+            self._lagging.on_reordered(state, begin)
+        self._lagging.on_committed(state)  # before retention can remove the events
         return Followed(topic, row, begin, runs)
 
     def _deliver(self, state: TopicState, begin: int, runs: list[StoredRun]) -> bool:
@@ -279,7 +277,7 @@ class SharedTopics(Topics, StoreListener):
         if row.forgot >= begin:
             table.newest_evicted_index = max(table.newest_evicted_index, row.forgot)
         if len(state.fan_out_set) or state.lagging:
-            self._lagging.on_reordered()
+            self._lagging.on_reordered(state, begin)
             self._lagging.send_from(state, begin)
         if not state.ingress.is_direct:
             for key, one in sequences.items():

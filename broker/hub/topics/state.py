@@ -113,7 +113,7 @@ class IngressHandler:
         earlier ones will come."""
 
     def on_settled(self) -> None:
-        """Handle the news that a shared log has ordered more of the topic's events, or is too late to wait for."""
+        """Handle the news that more of the topic's events are committed, or that the store is too late to wait for."""
 
     def heads_beyond_ring(self) -> dict[tuple[str, str], int]:
         """Return the newest known sequence number of each (publisher, epoch) that has events which are not in the
@@ -185,6 +185,7 @@ class TopicState:
         "throttled",
         "topic",
         "unacked",
+        "withheld_from",
     )
 
     def __init__(
@@ -206,6 +207,8 @@ class TopicState:
         """How many of the topic's events that wait to be sent to subscribers were published at another hub."""
         self.unacked = 0
         """Number of events received since acknowledgements were last sent."""
+        self.withheld_from: int | None = None
+        """The log position from which the live subscribers' events wait for their commit (commits.py)."""
         self.pending: list[bytes] = []
         """The topic's new events, as frames, that are in its ring buffer and have not been sent to subscribers yet."""
         self.lagging: dict[int, ReadBatch | None] = {}
@@ -336,6 +339,15 @@ class TopicState:
         newest = self.ring.newest
         for key in [key for key, (*_, seq) in self.announced.items() if newest(*key) >= seq]:
             del self.announced[key]
+
+    @property
+    def live_index(self) -> int:
+        """The log position of the next event that the live subscribers get."""
+        return self.ring.next_index - len(self.pending) if self.withheld_from is None else self.withheld_from
+
+    def is_sent_to(self, peer: int) -> bool:
+        """Return whether a connection gets the topic's events, by stream or by gossip."""
+        return peer in self.fan_out_set or peer in self.lagging or peer in self.gossip_subscribers
 
     def streams_to(self, peer: int) -> bool:
         """Return whether a connection is sent all of the topic's events by stream, live or lagging."""

@@ -7,6 +7,7 @@ for events that it has.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -19,7 +20,9 @@ from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers, Span
 from broker.hub.topics.state import TopicState, lost_frame
 from broker.protocol.codec import encode
+from broker.protocol.messages import RepairedMessage
 from broker.protocol.topics.cursor import Cursor, RingSequence
+from broker.protocol.topics.positions import Origin
 
 __all__ = ["Members", "StoredFrames", "frames_for_range"]
 
@@ -101,12 +104,19 @@ class StoredFrames:
 
 
 def frames_for_range(
-    store: TopicStore, topic: StoredTopic, sequence: RingSequence, first: int, last: int, runs: list[StoredRun]
+    store: TopicStore,
+    topic: StoredTopic,
+    sequence: RingSequence,
+    first: int,
+    last: int,
+    runs: list[StoredRun],
+    predecessor: Callable[[StoredRun], Origin | None],
 ) -> tuple[list[bytes], int, list[Span]]:
-    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events in order, and
-    ``topic.lost`` messages for the rest. Return the frames, how many of them are events, and what is lost."""
+    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events with their
+    predecessors, and ``topic.lost`` for the rest. Return the frames, how many of them are events, and what is lost."""
     frames = list[bytes]()
     lost = list[Span]()
+    events = 0
     now = store.now()
 
     def lose(until: int, reason: str) -> None:
@@ -125,7 +135,9 @@ def frames_for_range(
                 if reason:
                     lose(part.last, reason)
                 else:
-                    frames += part.frames
+                    span = topic.name, part.publisher, part.epoch, part.first, part.last
+                    frames += (RepairedMessage(*span, predecessor(part)).frame(), *part.frames)
+                    events += part.events
                     first = part.last + 1
     lose(last, "")
-    return frames, len(frames) - len(lost), lost
+    return frames, events, lost

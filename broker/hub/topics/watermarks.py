@@ -16,6 +16,7 @@ A client without ``topic.begin`` sends its position in each sequence instead, an
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from broker.hub.cluster_state import Cluster
@@ -216,6 +217,8 @@ class Watermarks(LossListener):
             settled = (
                 state.stored.settled_end if state.stored and self._store.has_other_hubs() else state.ring.next_index
             )
+            if has_last and self._store.failure and 0 < state.ring.stored < state.ring.next_index and state.durable:
+                return StartPosition(None, state.ring.stored - 1)  # the later events may never be stored
             if settled < state.ring.next_index - 1:  # a shared log may put any of the later events last
                 return StartPosition(None, settled)
             return StartPosition(None, state.ring.next_index - 1 if has_last else None)
@@ -430,15 +433,23 @@ class Watermarks(LossListener):
                 skipped.update(members)
             elif rows:
                 self._lagging.send_ranges(state, members, rows)
-        frame = encode("topic.begin", self._notice(number))
-        for peer in filter((owed - skipped).__contains__, last_sent):
-            if self._lagging.try_send(peer, [frame]):
-                last_sent[peer] = number
+        # Those that wait for a commit have not been sent everything yet. In a flood they never have.
+        if waiting := {peer for state in self._lagging.withholding for peer in state.fan_out_set.members()}:
+            self._store.when_stored(partial(self._send_notices, (owed - skipped) & waiting, number))
+        self._send_notices(owed - skipped - waiting, number)
         self._owed = {peer for peer in owed if last_sent.get(peer, number) < number}
         self._any_stale = bool(self._owed)
         all_due = self._all_due or self._clock.monotonic() + IDLE_WATERMARK_INTERVAL
         self._all_due = all_due if len(owed) < len(last_sent) else None
         return self._losses.incarnation, number
+
+    def _send_notices(self, peers: set[int], number: int) -> None:
+        lagging = self._lagging
+        last_sent = lagging.last_watermarks
+        frame = encode("topic.begin", self._notice(number))
+        for peer in filter(peers.difference(lagging.behind).__contains__, last_sent):
+            if last_sent[peer] <= number and lagging.try_send(peer, [frame]):
+                last_sent[peer] = number
 
     def checkpoint(self) -> tuple[str, int]:
         """Return the id of the hub's unbroken history and its current resume position (watermark), to be saved for the

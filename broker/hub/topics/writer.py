@@ -16,9 +16,9 @@ from broker.hub.store.shared_store import SharedStore
 from broker.hub.store.shared_topic import SharedTopic
 from broker.hub.store.stored_topic import MAX_RUN_BYTES, StoredTopic, by_ttl
 from broker.hub.store.topic_store import StoreListener, TopicStore
+from broker.hub.topics.commits import CommittedDelivery
 from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.ingress import RingIngress
-from broker.hub.topics.lagging import LaggingSubscribers
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.watermarks import Watermarks
@@ -35,7 +35,7 @@ class StoreWriter(StoreListener):
         registry: TopicRegistry,
         ingress: RingIngress,
         fan_out: FanOut,
-        lagging: LaggingSubscribers,
+        lagging: CommittedDelivery,
         watermarks: Watermarks,
         sessions: Sessions,
     ) -> None:
@@ -109,6 +109,8 @@ class StoreWriter(StoreListener):
             by_name[topic.name].ring.on_stored(runs[-1].end)
         for topic in written:  # closing a slow subscriber can publish, and so evict one of them
             if (state := by_name.get(topic.name)) and state.stored is topic:
+                if self._lagging.on_committed(state) and state.lagging:
+                    self._lagging.feed_all(state)
                 self._acknowledge(state)
 
     def _acknowledge(self, state: TopicState) -> None:

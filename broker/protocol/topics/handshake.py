@@ -288,9 +288,8 @@ class Handshake(Generic[T]):
         This is only for hubs that report where subscriptions start. ``again`` marks a resume: the hub then lists only
         the publishers with changes since the subscription's watermark (the hub-wide counter from which it resumes). A
         resume also carries the sequence numbers reached in topics that arrive by gossip, because the hub does not see
-        what was received there, and in those of an unfinished replay, which lie before the watermark. A start at
-        the last values treats every gap so, to get it in the hub's order. With ``exact`` it carries all topics'.
-        A ``settle`` leaves out the replay's, which goes on: they would make the hub list every departed publisher.
+        what was received there, and in those with gaps, which may lie before the watermark. With ``exact`` it carries
+        all topics'. A ``settle`` leaves out those with gaps: they would make the hub list every departed publisher.
         """
         if self.has_start:
             watermarks = self.watermarks
@@ -299,8 +298,7 @@ class Handshake(Generic[T]):
             watermarks = {hub: one for hub, one in watermarks.items() if hub != COMPACT_KEY}
             if self._sequences.is_abridged:
                 watermarks[COMPACT_KEY] = COMPACT_KEY, 1
-            unfinished = self._sequences.topics_with_gaps if self.since == "last" else self._sequences.replayed_topics
-            topics = None if exact else {*self._gossip_topics, *(() if settle else unfinished())}
+            topics = None if exact else {*self._gossip_topics, *(() if settle else self._sequences.topics_with_gaps())}
             positions = self._sequences.positions(topics=topics)
             return {**positions, WATERMARKS_KEY: watermarks}, True
         if isinstance(self.since, StartTime):

@@ -1,18 +1,21 @@
-"""Keeps the events that reach a ``since="last"`` subscription by gossip in the hub's order across publishers.
+"""Puts the events that reach a subscription by different paths into the hub's order across publishers.
 
-A stream has that order by itself. In a swarm, the hub marks each event that follows one of another sequence, and a
-subscription takes an event only after its predecessor. Publishers that send into the swarm themselves add no mark, so
-their events only wait while the subscription catches up by stream (docs/decisions/0046-last-value-order.md).
+The rule is one: an event is delivered only after its *predecessor*, the topic's event before it at the hub.
 
-An event that waits here counts as missing, so the usual repairs also end the wait.
+- In a swarm, the hub *marks* each event that follows one of another sequence with that predecessor.
+- It names the predecessors of the events that it repairs (``topic.repaired``).
+- On the stream, an event follows the one before. Where the stream resumes, the hub names that (``topic.follows``).
+- What a publisher without a hub has sent into the swarm has no predecessor. It waits for the hub's copy, unless this
+  spoke has no hub either.
+
+An event that waits here counts as missing, and so does its predecessor. The usual repairs therefore end the wait.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -25,15 +28,16 @@ from broker.protocol.topics.positions import Origin, parse_origin
 from broker.protocol.topics.sequence import Key, Sequences
 from broker.protocol.topics.verdict import Repair
 
-__all__ = ["MARK_TEXT", "GossipOrder", "GossipRun", "split_at_marks", "with_mark"]
+__all__ = ["MARK_TEXT", "Arrival", "HubOrder", "split_at_marks", "with_mark"]
 
 MARK: Final = "follows"
 """The key in an event's meta under which the hub names the topic's previous event."""
 MARK_TEXT: Final = b'"follows":'
-REPLAY_REQUESTS: Final = 2
-"""The number of a gap's requests that the hub may answer with a replay. Later ones get what a replay leaves out."""
-MAX_REQUESTS: Final = 3
-"""The number of unanswered requests, 7 s in all, after which events stop waiting for the hub's order."""
+PATIENT_REQUESTS: Final = 2
+"""The number of a gap's requests that leave out the events which wait here. Later ones ask for the first of those too,
+since a hub that has restarted may have given it another predecessor."""
+MAX_REQUESTS: Final = 4
+"""The number of unanswered requests, 15 s in all, after which events stop waiting for the hub's order."""
 EVENT_OVERHEAD: Final = 128
 """The bytes that a waiting event counts for, besides its size on the wire."""
 
@@ -64,14 +68,20 @@ def split_at_marks(first: int, events: Sequence[Any]) -> Iterator[tuple[int, Seq
     yield first + begin, events[begin:], previous
 
 
-class GossipRun(NamedTuple):
-    """Consecutive events of a sequence from the number ``first`` on, and their predecessor if the hub has named it."""
+class Arrival(NamedTuple):
+    """Consecutive events of a sequence from the number ``first`` on.
+
+    Attributes:
+        previous: Their predecessor, unless that is of the same sequence or unknown.
+        is_ordered: Whether they come from the hub.
+    """
 
     key: Key
     first: int
     events: Sequence[Any]
     size: int
     previous: Origin | None
+    is_ordered: bool = True
 
     @property
     def last(self) -> int:
@@ -81,111 +91,151 @@ class GossipRun(NamedTuple):
     def cost(self) -> int:
         return self.size + EVENT_OVERHEAD * len(self.events)
 
+    def contains(self, other: Arrival) -> bool:
+        """Return whether another arrival of the sequence brings no further event, and no other predecessor."""
+        is_alike = (self.first, self.previous, self.is_ordered) == (other.first, other.previous, other.is_ordered)
+        return is_alike and self.last >= other.last
 
-class GossipOrder:
-    """Holds one subscription's gossiped events, up to ``max_bytes``, until they are next in the hub's order."""
 
-    def __init__(self, sequences: Sequences[Any], max_bytes: int) -> None:
+class HubOrder:
+    """Holds one subscription's events, up to ``max_bytes``, until they are next in the hub's order.
+
+    Args:
+        has_hub: Returns whether the spoke is connected to a hub.
+    """
+
+    def __init__(self, sequences: Sequences[Any], max_bytes: int, has_hub: Callable[[], bool]) -> None:
         self._sequences = sequences
         self._bytes_left = max_bytes
+        self._has_hub = has_hub
         self._serials = count()
-        self._held: dict[Key, list[tuple[int, int, GossipRun]]] = {}
-        """By sequence, a heap of the waiting runs."""
-        self.awaited: dict[str, str] = {}
-        """The topics that take no event until the hub replays them, each with the request's tag once it is sent."""
-        self._listed: dict[str, dict[Key, int]] = {}
-        """By topic, the newest number of each sequence that the hub is replaying."""
-        self._gone: dict[Key, int] = {}
-        """For sequences with waiting runs, the highest number that the hub has reported as lost."""
+        self.held: dict[Key, list[tuple[int, int, Arrival]]] = {}
+        """By sequence, a heap of the waiting events, each entry with its first number and its place in arrival."""
+        self.streams: dict[str, Origin | None] = {}
+        """The topics whose next event on the stream may have to wait, each with its predecessor. None means that the
+        stream has a hole, and is of no use until the hub has rewound it."""
+        self._lacked: dict[Key, int] = {}
+        """For sequences with waiting events, the highest number of which the hub has said that it will send no copy."""
+        self._rewinds: dict[str, Sequence[str]] = {}
+        """By tag, the patterns of the unanswered requests that rewind the stream to the subscription's positions."""
 
-    def on_request(self, tag: str, patterns: Sequence[str]) -> None:
-        """Record that a request to replay some patterns from the subscription's positions was sent."""
-        for topic in self.awaited:
-            if any(matches(pattern, topic) for pattern in patterns):
-                self.awaited[topic] = tag
+    # The stream.
+
+    def on_rewind_requested(self, tag: str, patterns: Sequence[str]) -> None:
+        self._rewinds[tag] = patterns
 
     def on_reply(self, tag: str) -> None:
-        """Record that the hub has answered a request, so that what follows on the stream is the replay."""
-        for topic in [topic for topic, awaited in self.awaited.items() if awaited == tag]:
-            del self.awaited[topic]
+        """Record that the hub has answered a request. After a rewind, the stream is in order again."""
+        patterns = self._rewinds.pop(tag, ())
+        for topic in [topic for topic in self.streams if any(matches(pattern, topic) for pattern in patterns)]:
+            del self.streams[topic]
 
-    def on_listed(self, key: Key, newest: int) -> None:
-        """Record that the hub's reply lists a sequence up to ``newest``. It sends what is missing of that by stream."""
-        if self._sequences.is_gapless:
-            self._listed.clear()
-        elif newest >= self._sequences.next_seq(key):
-            self._listed.setdefault(key[0], {})[key] = newest
+    def on_disconnected(self) -> None:
+        self._rewinds.clear()
+
+    def on_stream_resumed(self, topic: str, previous: Origin) -> None:
+        """Record that a topic's next event on the stream comes after ``previous``."""
+        if self.streams.get(topic, previous) is not None:
+            self.streams[topic] = previous
+
+    def has(self, topic: str, origin: Origin) -> bool:
+        """Return whether an event has been delivered, or reported as lost."""
+        return self._sequences.next_seq((topic, origin.publisher, origin.epoch)) > origin.seq
+
+    # Waiting events.
+
+    def awaited_by(self, arrival: Arrival) -> Key | None:
+        """Return the sequence for which some events must wait, or None if they are next."""
+        key = arrival.key
+        expected = self._sequences.next_seq(key)
+        if arrival.last < expected:
+            return None
+        expects_copy = not arrival.is_ordered and self._has_hub() and expected > self._lacked.get(key, 0)
+        if arrival.first > expected or expects_copy:
+            return key
+        previous = arrival.previous
+        if previous is None or arrival.first < expected or self.has(key[0], previous):
+            return None
+        return key[0], previous.publisher, previous.epoch
+
+    def hold(self, arrival: Arrival) -> None:
+        """Keep events until `take_next` yields them, if there is room. Otherwise they are repaired like any others."""
+        if arrival.cost > self._bytes_left:
+            return
+        held = self.held.setdefault(arrival.key, [])
+        if not (held and held[0][2].contains(arrival)):  # as when the hub has answered a request for them
+            self._bytes_left -= arrival.cost
+            heappush(held, (arrival.first, next(self._serials), arrival))
+
+    def take_next(self) -> Iterator[Arrival]:
+        """Remove and yield the waiting events as they become next. Deliver each before taking another.
+
+        After a loss, several can be next. They most likely arrived in the hub's order.
+        """
+        turns = [(held[0][1], key) for key, held in self.held.items()]
+        heapify(turns)
+        blocked: dict[Key, list[Key]] = {}
+        while turns:
+            _, key = heappop(turns)
+            if key in self.held and (arrival := self._take_if_next(key, blocked)):
+                yield arrival
+                for other in (key, *blocked.pop(key, ())):
+                    if other in self.held:
+                        heappush(turns, (self.held[other][0][1], other))
+
+    def _take_if_next(self, key: Key, blocked: dict[Key, list[Key]]) -> Arrival | None:
+        """Take a sequence's next events, or else note for which sequences they wait. Copies may differ in that."""
+        held = self.held[key]
+        expected = self._sequences.next_seq(key)
+        passed = []
+        found = None
+        while held and held[0][0] <= expected and not found:
+            entry = heappop(held)
+            if (awaited := self.awaited_by(entry[2])) is None:
+                found = entry[2]
+                self._bytes_left += found.cost
+            else:
+                passed.append(entry)
+                blocked.setdefault(awaited, []).append(key)
+        for entry in passed:
+            heappush(held, entry)
+        self._drop_if_empty(key)
+        return found
+
+    def _drop_if_empty(self, key: Key) -> None:
+        if not self.held[key]:
+            del self.held[key]
+            self._lacked.pop(key, None)
+
+    def take_overdue(self) -> Iterator[Arrival]:
+        """Remove and yield the first waiting events of each sequence for which the hub has failed to answer."""
+        for key in [key for key in self.held if self._sequences.requests(key) > MAX_REQUESTS]:
+            if key in self.held:
+                *_, arrival = heappop(self.held[key])
+                self._bytes_left += arrival.cost
+                self._drop_if_empty(key)
+                yield arrival._replace(is_ordered=False)
+
+    # Repairs.
 
     def on_lost(self, lost: Repair) -> list[Repair]:
-        """Record that the hub no longer has some events, and return the ranges of them that do not wait here.
+        """Record that the hub no longer has some events, and return the ranges of them that do not wait here."""
+        if (key := lost[:3]) in self.held:
+            self._lacked[key] = max(lost.last, self._lacked.get(key, 0))
+        return list(self._without_held(lost, after=0))
 
-        The hub reports one sequence at a time, so those that are here go on waiting for their predecessors.
-        """
-        if (key := lost[:3]) in self._held:
-            self._gone[key] = max(lost.last, self._gone.get(key, 0))
-        return list(self._split_around_held(lost, after=0))
+    def to_request(self, repair: Repair) -> Iterator[Repair]:
+        """Split a request for missing events around those that only wait here."""
+        is_patient = self._sequences.requests(repair[:3]) <= PATIENT_REQUESTS
+        return self._without_held(repair, after=0 if is_patient else repair.first)
 
-    def is_next(self, run: GossipRun) -> bool:
-        """Return whether the subscription has all that is known to come before a run."""
-        topic = run.key[0]
-        next_seq = self._sequences.next_seq
-        if run.first > next_seq(run.key) or topic in self.awaited:
-            return run.last < next_seq(run.key)
-        if run.previous is not None and next_seq((topic, *run.previous[:2])) <= run.previous.seq:
-            return False
-        return (
-            all(key == run.key or next_seq(key) > seq for key, seq in self._listed.get(topic, {}).items())
-            or run.first <= self._gone.get(run.key, 0)  # the replay leaves it out
-        )
-
-    def hold(self, run: GossipRun) -> None:
-        """Keep a run that is not next, if there is room. Otherwise it is repaired like any missing event."""
-        if run.cost <= self._bytes_left:
-            self._bytes_left -= run.cost
-            heappush(self._held.setdefault(run.key, []), (run.first, next(self._serials), run))
-
-    def take_next(self) -> GossipRun | None:
-        """Remove and return a waiting run that has become next, if there is one."""
-        return next((self._take(key) for key, runs in self._held.items() if self.is_next(runs[0][2])), None)
-
-    def take_through(self, key: Key, last: float) -> Iterator[GossipRun]:
-        """Remove and yield a sequence's waiting runs that begin at or before the number ``last``, next or not."""
-        while key in self._held and self._held[key][0][0] <= last:
-            yield self._take(key)
-
-    def take_overdue(self, *, connected: bool) -> Iterator[GossipRun]:
-        """Remove and yield the runs whose order the hub has failed to supply, before they are given up as lost.
-
-        Without a hub nothing is given up, so a run goes on waiting for a predecessor that it names.
-        """
-        for key in [key for key in self._held if self._sequences.requests(key) > MAX_REQUESTS]:
-            self.awaited.pop(key[0], None)
-            self._listed.pop(key[0], None)
-            yield from self.take_through(key, math.inf) if connected else ()
-
-    def _take(self, key: Key) -> GossipRun:
-        *_, run = heappop(self._held[key])
-        if not self._held[key]:
-            del self._held[key]
-            self._gone.pop(key, None)
-        self._bytes_left += run.cost
-        return run
-
-    def without_held(self, repair: Repair) -> Iterator[Repair]:
-        """Split a request for missing events around the runs that only wait for those."""
-        return self._split_around_held(repair, after=repair.first)
-
-    def _split_around_held(self, repair: Repair, after: int) -> Iterator[Repair]:
+    def _without_held(self, events: Repair, after: int) -> Iterator[Repair]:
         """Yield the parts of a range that are in no waiting run which begins after the number ``after``."""
-        first = repair.first
-        for *_, run in sorted(self._held.get(repair[:3], ())):
-            if after < run.first <= repair.last:
-                if first < run.first:
-                    yield repair._replace(first=first, last=run.first - 1)
-                first = max(first, run.last + 1)
-        if first <= repair.last:
-            yield repair._replace(first=first)
-
-    def wants_replay(self, repair: Repair) -> bool:
-        """Return whether the hub should answer a request with a replay if the order across publishers is at stake."""
-        return 0 < self._sequences.requests(repair[:3]) <= REPLAY_REQUESTS
+        first = events.first
+        for *_, held in sorted(self.held.get(events[:3], ())):
+            if after < held.first <= events.last:
+                if first < held.first:
+                    yield events._replace(first=first, last=held.first - 1)
+                first = max(first, held.last + 1)
+        if first <= events.last:
+            yield events._replace(first=first)

@@ -31,7 +31,7 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice, pairwise
+from itertools import groupby, islice, pairwise
 from operator import itemgetter
 from typing import Final
 
@@ -314,6 +314,10 @@ class Ring:
         spans = pairwise([index, *indexes[bisect_right(indexes, index) :], self.next_index])
         return (run for begin, end in spans for run in self._entries.runs(begin, end, max_events, max_bytes))
 
+    def batch(self, begin: int, end: int, max_events: int, max_bytes: int) -> list[bytes]:
+        """Return the first batch of the buffered events from the log position ``begin`` to before ``end``."""
+        return self._entries.frames(begin, self._entries.batch_end(begin, min(max_events, end - begin), max_bytes))
+
     def arrivals(self, begin: int, end: int) -> Sequence[int]:
         """Return the arrival numbers of the buffered events from the log position ``begin`` to before ``end``."""
         return self._entries.arrivals(begin, end)
@@ -575,6 +579,17 @@ class Ring:
             matching = (one for one in reversed(self.sequences.all()) if one.last_evicted_index == index - 1 >= 0)
             found = self._last_evicted = next(matching, None)
         return None if found is None else Origin(found.publisher, found.epoch, self.oldest_seq(found) - 1)
+
+    def runs_of(self, sequence: RingSequence, first: int, count: int) -> Iterator[tuple[int, int, Origin | None]]:
+        """Split ``count`` buffered events of a sequence, from the number ``first`` on, wherever another event or a gap
+        is between. Yield each part's first and last number, and the event before it."""
+        begin = self._find_seq(sequence, first)
+        events = (
+            (index, self._entries.origin_at(index)[1]) for index in islice(sequence.indexes, begin, begin + count)
+        )
+        for _, run in groupby(enumerate(events), lambda one: (one[1][0] - one[0], one[1][1] - one[0])):
+            (_, (index, seq)), *rest = run
+            yield seq, seq + len(rest), self.origin_before(index)
 
     def sequences_from(self, index: int) -> Iterable[RingSequence]:
         """Return the sequences that have an event at the log position ``index`` or later, in the table's order."""

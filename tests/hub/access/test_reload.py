@@ -12,7 +12,6 @@ import pytest
 from broker import Hub, HubConfig, Spoke, Will, connect
 from broker.errors import AccessDenied, CallError, ConfigError, Refused
 from broker.lab.authority import Authority
-from broker.protocol.gossip.overlay import Overlay
 from tests.hub.access.rig import (
     NODE,
     SECRET,
@@ -26,6 +25,7 @@ from tests.hub.access.rig import (
     spoke,
 )
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, details, serving, take, until
+from tests.spoke.gossip.rig import without_hub
 
 OTHER_SECRET, OTHER = identity()
 
@@ -85,39 +85,16 @@ async def test_publishing_is_revoked_and_granted_again(carrier, caplog):
         assert details(await take(events, 1)) == [3]
 
 
-async def gossip_then_stall_invitations(hub, own):
-    """Have a spoke publish into the swarm of "t". Then no member's turn of invitations comes, as in a huge swarm."""
-    async with asyncio.timeout(TIMEOUT):
-        while not own.gossip_counts().get("events_out"):
-            await own.publish("t", "allowed", carrier="gossip", confirm=True)
-    overlay = hub.router.swarms.by_topic["t"].overlay
-    await until(lambda: not overlay.invitation_time)
-    overlay._next_turn += 3600  # noqa: SLF001 - fault injection
-
-
-@pytest.mark.parametrize("before", [access(), {}], ids=["listed", "no scopes"])
-@pytest.mark.parametrize("lost", [["publish"], ["publish", "subscribe"]], ids=" and ".join)
-async def test_a_revoked_publisher_stops_gossiping_without_waiting_for_its_turn(before, lost):
-    async with a_hub(access=before) as hub, spoke(hub, SECRET) as own:
-        await gossip_then_stall_invitations(hub, own)
-        reload(hub, access=access(**{action: [] for action in lost}))
-        await own.call("hub.topics")
-        sent = own.gossip_counts()["events_out"]
-        with pytest.raises(AccessDenied, match=r"publish 't'$"):
-            await own.publish("t", "denied", carrier="gossip", confirm=True)
-        assert own.gossip_counts()["events_out"] == sent
-
-
 @pytest.mark.parametrize("confirm", [True, False])
 async def test_the_refusal_of_an_event_that_had_left_by_gossip_says_so(confirm, monkeypatch):
     async with pair() as (hub, own, _):
-        await gossip_then_stall_invitations(hub, own)
+        await own.publish("t", 1, carrier="gossip", confirm=True)
         monkeypatch.setattr(hub.router.swarms.by_topic["t"], "on_gossip", lambda *_: 1)  # it has not arrived yet
-        monkeypatch.setattr(hub.router.swarms.by_topic["t"], "on_gossiped_head", lambda *_: None)
-        sent = own.gossip_counts()["events_out"]
-        publishing = asyncio.create_task(own.publish("t", 2, carrier="gossip", confirm=confirm))
-        await until(lambda: own.gossip_counts()["events_out"] > sent)
-        reload(hub, access=access(publish=[]))
+        monkeypatch.setattr(hub.router.swarms.by_topic["t"], "on_head", lambda *_: None)
+        async with without_hub(hub, own):
+            publishing = asyncio.create_task(own.publish("t", 2, carrier="gossip", confirm=confirm))
+            await until(lambda: own.gossip_counts()["events_out"])
+            reload(hub, access=access(publish=[]))
         with pytest.raises(AccessDenied, match="1 event had already left by gossip"):  # noqa: PT012 - either call
             await publishing
             await own.flush(TIMEOUT)
@@ -145,12 +122,12 @@ async def test_a_denial_waits_until_the_accepted_events_are_stored(granted_again
             await own.flush(TIMEOUT)
 
 
-async def test_a_refused_event_is_not_gossiped_later(monkeypatch):
-    monkeypatch.setattr(Overlay, "stop_publishers", lambda *_: None)  # as a hub of 0.4.0
+async def test_a_refused_event_is_not_gossiped_later():
     async with pair() as (hub, own, other), other.subscribe("t", carrier="gossip"), own.subscribe("t") as echoed:
-        await gossip_then_stall_invitations(hub, own)
+        await own.publish("t", "allowed", carrier="gossip", confirm=True)
+        hub.router.swarms.by_topic["t"].overlay._next_turn += 3600  # noqa: SLF001 - as in a huge swarm, no invitation comes
         reload(hub, access=access(publish=[]))
-        await own.publish("t", "denied", key="k")  # by stream, while there is a hub
+        await own.publish("t", "denied")
         await until(lambda: MetricValues(hub)("access_denied_total"))
         await own.call("hub.topics")
         reload(hub, open=False, admission={"allow": [other.node_id]})

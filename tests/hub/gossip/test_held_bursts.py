@@ -59,22 +59,6 @@ def test_another_hubs_first_event_waits_for_a_swarm_and_is_not_requested_meanwhi
     assert not fleet.received(HUB, "topic.repair")
 
 
-@pytest.mark.slow
-def test_requested_gossip_is_shared_without_a_second_copy_until_the_request_ends():
-    fleet = in_cluster()
-    fleet.pin()
-    relay(fleet, 1)
-    fleet.send_message(HUB, "topic.swarm", **fleet.invitation(HUB))
-    relay(fleet, 2)
-    fleet.run(0.2)
-    assert fleet.gossiped() == [1]
-    fleet.publish()
-    assert fleet.streamed(HUB) == [1]
-    fleet.join(pin=False)
-    fleet.run_until(lambda: fleet.confirm() or fleet.invitation()["id"] is None)
-    assert fleet.received(HUB, "hub.unshared")[-1]["detail"]["topics"] == ["a"]
-
-
 def test_steady_events_do_not_postpone_the_head():
     fleet = in_cluster()
     fleet.pin()

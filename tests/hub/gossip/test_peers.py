@@ -71,17 +71,13 @@ async def test_a_spoke_that_claims_a_swarm_gets_the_peer_list_even_if_there_is_n
         assert [one for one in lists(x) if one["full"]] == [told], "once a connection"
 
 
-@pytest.mark.parametrize("returns_to", ["this hub", "another hub"])
-async def test_only_a_spoke_that_stays_away_is_removed_after_the_grace_period(returns_to: str) -> None:
+async def test_only_a_spoke_that_stays_away_is_removed_after_the_grace_period() -> None:
     fleet, returning, absent, listener = Fleet(), 1, 2, 3
     fleet.router.swarms.directory.peers.allow(listener, [node(returning), node(absent)])  # as for its neighbours
     fleet.disconnect(returning)
     fleet.disconnect(absent)
     fleet.run(1.0)
-    if returns_to == "this hub":
-        fleet.connect(returning, *GOSSIP_CAPABILITIES)
-    else:
-        fleet.router.swarms.directory.peers.on_remote_peers(node(200), [node(returning)], [], False)
+    fleet.connect(returning, *GOSSIP_CAPABILITIES)
     fleet.run(DISCONNECT_GRACE + 1.0, step=1.0)
     removed = [one for message in fleet.received(listener, "hub.peers") for one in message["detail"]["remove"]]
     assert removed == [node(absent)]

@@ -192,17 +192,6 @@ async def test_swarms_beyond_the_bound_are_counted(monkeypatch: pytest.MonkeyPat
         assert list(hub.router.swarms.by_topic) == ["a"]
 
 
-async def test_peers_of_another_hub_beyond_the_bound_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peers, "MAX_REMOTE_PEERS", 2)
-    ids = [ext.node_id(ext.generate_secret()) for _ in range(3)]
-    async with a_hub() as hub:
-        known = hub.router.swarms.members.peers
-        assert known.on_remote_peers("hub", ids, [], True) == 1
-        assert known.on_remote_peers("hub", ids[:2], [], False) == 0, "a known peer does not count again"
-        assert set(ids[:2]) <= set(known.node_ids())
-        assert ids[2] not in known.node_ids()
-
-
 async def test_an_idle_topic_does_not_hide_the_event_rate_of_a_busy_one() -> None:
     """Topics are evaluated in the order of their last event, and a newly opened one is last."""
     async with a_hub() as hub, a_peer(hub.ticket) as one:

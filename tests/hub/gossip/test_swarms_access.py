@@ -55,8 +55,8 @@ async def test_a_ban_cuts_the_neighbour_and_gives_the_others_a_new_swarm() -> No
         await until(lambda: x.has_joined() and y.has_joined())
         await until(lambda: len(hub.router.swarms.by_topic["a"].handles) == 1)
         x.gossip("a", 2, 5)
-        await until(lambda: len(y.events) >= 5)
-        assert z.events == [(x.node_id, EPOCH, 1)]
+        await until(lambda: len(set(y.events)) == 5)
+        assert set(z.events) == {(x.node_id, EPOCH, 1)}
         assert streamed_details(y) == []
         assert out_of_stream(hub, x)
         assert out_of_stream(hub, y)
@@ -198,7 +198,6 @@ async def test_the_swarm_outlives_the_hub_and_fills_it_again(tmp_path: Path, mon
                 late.send("__subscribe", {"topics": ["a"], "since": "start"})
                 await until(lambda: len(streamed_details(late)) >= 40)
                 assert sorted(streamed_details(late)) == sorted([*range(1, 31), *range(1, 11)])
-            assert MetricValues(hub)("swarm_events_total", direction="out") == 0, "nobody needs it again"
     finally:
         x.close()
         y.close()

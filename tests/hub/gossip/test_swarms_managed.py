@@ -360,18 +360,19 @@ async def test_members_need_not_repeat_reports_of_events_they_had_before_the_hub
 
 
 @pytest.mark.slow
-async def test_the_head_of_events_discarded_from_the_forward_queue_is_announced() -> None:
+async def test_the_head_of_events_discarded_from_the_forward_queue_is_announced(monkeypatch) -> None:
+    monkeypatch.setattr("broker.hub.gossip.forwarding.MAX_WAITING_EVENTS", 100)
     fleet = Fleet()
     fleet.stand_by()
     fleet.pin()
     fleet.connect(OTHER)
     fleet.swarm.full = True
     fleet.publish(conn=OTHER)
-    fleet.publish(MAX_WAITING_EVENTS)
+    fleet.publish(100)
     fleet.swarm.full = False
     fleet.router.swarms.swarm_drained(fleet.swarm.id)
     fleet.run(0.3)
-    assert len(fleet.swarm.published) == MAX_WAITING_EVENTS
+    assert len(fleet.swarm.published) == 100
     fleet.confirm()
     fleet.run_until(lambda: (node(OTHER), EPOCH, 1) in fleet.swarm.heads)
 

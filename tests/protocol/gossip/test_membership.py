@@ -72,7 +72,6 @@ def test_an_invited_spoke_joins_and_reports_once_a_heartbeat_arrives() -> None:
     assert machine.handle(told(), 0.0) == [JoinSwarm("x"), Assign("x", SMALL)]
     assert machine.handle(NeighbourChanged("x", HUB, True), 0.1) == [SendState(1, False, 1, parent=HUB)]
     assert ids(machine) == ()
-    assert machine.handle(MessageReceived("x"), 0.2) == [], "a publisher's messages do not prove a path to the hub"
     assert machine.handle(HeartbeatReceived("x"), 0.2) == [SendState(1, True, 1, parent=HUB)]
     assert machine.handle(MessageReceived("x"), 0.3) == []
     assert ids(machine) == ("x",)

@@ -75,8 +75,8 @@ def test_on_standby_it_does_not_ask_again_for_what_its_stream_is_bringing() -> N
     assert Resubscribe() not in invited(told("standby"), "a").handle(told("standby", reserve=True), 1.0)
 
 
-@pytest.mark.parametrize(("mode", "joins"), [("hub", True), ("gossip", False)])
-def test_an_event_replaces_the_heartbeat_only_if_it_must_have_come_from_the_hub(mode: Mode, joins: bool) -> None:
+@pytest.mark.parametrize(("mode", "joins"), [("hub", True), ("gossip", True), ("standby", False)])
+def test_an_event_replaces_the_heartbeat_while_the_hub_feeds_the_swarm(mode: Mode, joins: bool) -> None:
     machine = Membership(lambda: 0.0)
     machine.handle(HubUp(), 0.0)
     machine.handle(Invited("x", 1, ("a",), (HUB,), mode, False, Place(1, "a", (), ()), 1.0), 0.0)

@@ -131,27 +131,6 @@ def test_each_member_is_invited_once_and_allowed_by_the_few_whom_it_may_dial(cou
     assert swarm.one.next_due() is None
 
 
-def test_only_a_revoked_publisher_is_invited_out_of_turn():
-    swarm = Swarm(200, mode="gossip")
-    swarm.invites.clear()
-    swarm.one.invite_all(swarm.now)
-    swarm.one.stop_publishers("199".__eq__, swarm.now)
-    swarm.run()
-    assert [invite.peer for invite in swarm.invites] == [199, *range(INVITATIONS_PER_TURN)]
-
-
-def test_a_revoked_publisher_without_a_place_is_dismissed_until_it_has_one():
-    swarm = Swarm(5, mode="gossip")
-    swarm.one.on_presence(4, swarm.now, present=False)
-    swarm.one.stop_publishers("4".__eq__, swarm.now)
-    swarm.run()
-    assert swarm.dismissed == [4]
-    del swarm.last[4]
-    swarm.one.on_presence(4, swarm.now, present=True)
-    swarm.run(0.1)
-    assert swarm.last[4].place
-
-
 def test_a_shared_line_feeds_nobody_while_others_can():
     swarm = Swarm(join=False)
     for peer in range(24):
@@ -201,16 +180,6 @@ def test_requests_for_an_invitation_are_answered_at_a_limited_rate():
         swarm.report(0, want=True)
     swarm.run(MIN_INVITATION_INTERVAL)
     assert len(swarm.invites) == 2
-
-
-def test_the_first_members_of_two_hubs_become_spares():
-    swarm = Swarm(4, mode="gossip")
-    swarm.admit(9, is_hub=True)
-    swarm.one.on_hub_invitation(9, ("theirs",))
-    swarm.run(0.1)
-    assert swarm.last[9].bootstrap == (HUB, "0")
-    assert "theirs" in swarm.places[0].spares
-    assert "9" in swarm.one.hub_neighbours()
 
 
 def test_members_keep_their_places_across_a_restart():
@@ -447,12 +416,16 @@ def test_the_stream_goes_on_for_a_moment_after_a_spoke_has_joined():
     swarm.run(1.0)
     assert not swarm.one.has_receivers, "one is elsewhere, and the other a stranger"
     swarm.join(0)
+    assert swarm.stopped == {0}, "its parent sends a founder what it has missed"
+    swarm.admit(20)
+    swarm.run(1.0)
+    swarm.join(20)
     swarm.run(STREAM_OVERLAP - 0.01)
-    assert not swarm.stopped
-    swarm.run(0.02)
     assert swarm.stopped == {0}
-    swarm.report(0)
-    assert not swarm.stopped
+    swarm.run(0.02)
+    assert swarm.stopped == {0, 20}
+    swarm.report(20)
+    assert swarm.stopped == {0}
 
 
 def test_a_publisher_is_in_reserve_with_live_contacts_until_gossip_is_asked_for():
@@ -674,11 +647,11 @@ def test_a_burst_begins_with_half_of_a_new_swarm_because_the_rest_can_catch_up()
     assert 10 in swarm.stopped
 
 
-@pytest.mark.parametrize(("mode", "links"), [("hub", 1), ("gossip", 3)])
-def test_a_slow_hub_keeps_several_links_where_publishers_send_into_the_swarm(mode, links):
+@pytest.mark.parametrize("mode", ["hub", "gossip"])
+def test_a_slow_hub_feeds_one_fast_member(mode):
     swarm = Swarm(20, mode=mode, uplink=10_000_000)
     swarm.one.set_width(Width(1, 3))
-    assert len(swarm.one.hub_neighbours()) == links
+    assert len(swarm.one.hub_neighbours()) == 1
 
 
 @pytest.mark.parametrize("cause", ["a carrier", "a shop on LTE", "a full line", "an ordinary router"])

@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 from broker import Hub, Spoke, SpokeOptions, connect
 from broker import _gossip_ext as ext
+from broker.protocol.wire import CloseCode
 from broker.spoke import Subscription
 from broker.spoke.gossip.repairs import RepairResponder
 from broker.spoke.gossip.swarms import SpokeSwarms
@@ -93,11 +95,24 @@ async def until_gossiped(publisher: Spoke, member: Spoke, count: int) -> None:
     def has_all() -> bool:
         numbers = set[int]()
         for batch in swarms_of(member).batches(TOPIC, publisher.node_id, epoch, 1, count, 1_000_000):
-            _, _, first, frames = ext.open_batch(TOPIC, batch)
+            _, _, first, frames = ext.open_batch(TOPIC, batch, swarms_of(member).hubs(TOPIC))
             numbers.update(range(first, first + len(frames)))
         return numbers.issuperset(range(1, count + 1))
 
     await until(has_all)
+
+
+@asynccontextmanager
+async def without_hub(hub, *spokes):
+    """Keep spokes from their hub, which goes on running. Their swarms stay, and they reconnect afterwards."""
+    with ExitStack() as stack:
+        for spoke in spokes:
+            stack.enter_context(patch.object(spoke._link._dialler, "_dial", lambda _ticket: asyncio.sleep(0.01)))
+            for peer in list(hub.router.sessions.by_node[spoke.node_id]):
+                hub.router.close(peer, CloseCode.INTERNAL, "cut by a test")
+        await until(lambda: not any(spoke.connected for spoke in spokes))
+        yield
+    await until(lambda: all(spoke.connected for spoke in spokes))
 
 
 def stop_receiving(spoke: Spoke) -> None:

@@ -32,26 +32,6 @@ async def test_the_hub_compresses_what_it_sends_into_a_swarm() -> None:
 
 
 @pytest.mark.slow
-async def test_a_swarm_that_spans_two_hubs_carries_compressed_events(tmp_path: Path) -> None:
-    async with (
-        a_hub(data=tmp_path / "first", **GOSSIP) as first,
-        joined(first, tmp_path, **GOSSIP) as second,
-        spokes(first.ticket, "near") as (near,),
-        spokes(second.ticket, "far") as (far,),
-        reading(near) as at_near,
-        reading(far) as at_far,
-        connect(first.ticket, options=NO_GOSSIP) as publisher,
-    ):
-        await until(lambda: far.node_id in swarms_of(near).neighbours_of(TOPIC))
-        await publish(publisher, [TEXT], carrier="stream")
-        for spoke, reader in ((near, at_near), (far, at_far)):
-            await reader.expect([TEXT])
-            await until(lambda spoke=spoke: spoke.gossip_counts()["events_in"])
-            assert spoke.gossip_counts()["compression_saved_bytes_in"] == saved(first) > 0.9 * len(TEXT)
-        assert saved(second) == 0, "its member had the first hub's copy"
-
-
-@pytest.mark.slow
 async def test_a_damaged_compressed_batch_is_counted_and_repaired() -> None:
     async with (
         swarm_of(1) as (hub, (spoke,)),
@@ -67,6 +47,6 @@ async def test_a_damaged_compressed_batch_is_counted_and_repaired() -> None:
         await until(lambda: spoke.gossip_counts()["repairs_wanted"])  # an event that comes sooner was only late
         publisher.send_frames(frames[1])
         await reader.expect([1, 2, 3])
-        assert await reader.events.settle(TIMEOUT) == "repaired(1)"
+        assert await reader.events.settle(TIMEOUT) == "repaired(2)", "the third has waited at the hub"
         assert MetricValues(hub)("swarm_bad_batches_total", reason="bad_compression") == 1
         assert spoke.gossip_counts()["bad_compression"] == 1

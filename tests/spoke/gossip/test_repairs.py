@@ -81,7 +81,7 @@ async def test_a_member_responds_with_valid_signed_batches_and_reports_the_rest_
         for message in said.messages():
             assert message["type"] == "topic.batch"
             topic, data = message["detail"]["topic"], message["detail"]["data"]
-            author, of_epoch, first, frames = ext.open_batch(topic, b64decode(data))
+            author, of_epoch, first, frames = ext.open_batch(topic, b64decode(data), swarms_of(b).hubs(TOPIC))
             assert (author, of_epoch) == (a.node_id, epoch)
             have |= {seq for seq, frame in enumerate(frames, first) if isinstance(frame, bytes)}
         assert set(range(5, 41)) - {31} <= have
@@ -104,7 +104,7 @@ async def test_a_batch_is_chunked_for_a_hub_with_small_frames() -> None:
         for detail in details:
             whole += detail["data"]
             if not detail.get("more"):
-                _, _, first, frames = ext.open_batch(TOPIC, b64decode(whole))
+                _, _, first, frames = ext.open_batch(TOPIC, b64decode(whole), swarms_of(b).hubs(TOPIC))
                 have |= set(range(first, first + len(frames)))
                 whole = ""
         assert have == set(range(1, 61))

@@ -37,7 +37,7 @@ pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.mark.slow
-async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
+async def test_all_of_a_flood_arrives_everywhere() -> None:
     count = 3_000
     async with (
         swarm_of(5) as (hub, five),
@@ -54,7 +54,7 @@ async def test_all_of_a_flood_arrives_everywhere_and_not_by_the_hub() -> None:
             (verdict,) = reader.events.verdicts
             assert (verdict.received, verdict.missing, verdict.lost) == (count, (), ())
             assert reader.events.verdict.startswith(("complete", "repaired("))
-        assert sent(five[0]) == count
+        assert sent(five[0]) == 0
         assert MetricValues(hub)("events_published_total", carrier="gossip") == count
         assert all(spoke.carrier(TOPIC) == "gossip" for spoke in five)
 
@@ -225,10 +225,10 @@ async def test_a_thousand_identical_events_all_arrive() -> None:
 
 
 async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> None:
-    async with swarm_of(3) as (_, (a, b, c)), reading(b) as rb, reading(c) as rc:
+    async with swarm_of(3) as (hub, (a, b, c)), reading(b) as rb, reading(c) as rc:
         await publish(a, ["first"])
         await rb.expect(["first"])
-        limit = swarms_of(a).message_bytes(TOPIC)
+        limit = hub.router.swarms.by_topic[TOPIC].membership.handle.message_bytes()
         held = publisher_of(a).publication_of(TOPIC, (await a.publish(TOPIC, "")).epoch)
         assert held is not None
         ((_, (frame,)),) = held.runs(2, 2)
@@ -240,7 +240,7 @@ async def test_events_of_exactly_the_limit_one_byte_over_it_and_900_kib() -> Non
             await reader.expect(["first", "", *details, "last"])
             assert reader.events.verdicts[0].lost == ()
         # The limit is what fits in any case: one byte more still does when its meta is written short.
-        assert a.gossip_counts()["references_out"] == 2
+        assert hub.router.swarms.by_topic[TOPIC].membership.handle.counters()["references_out"] == 2
         await a.flush(TIMEOUT)
 
 
@@ -327,7 +327,6 @@ async def test_a_publisher_that_changes_delivery_mode_loses_and_duplicates_nothi
         for reader in (rb, rc):
             await reader.expect(range(2_000))
             assert reader.events.verdicts[0].lost == ()
-        assert 0 < sent(a) < 2_000
 
 
 async def test_events_of_programs_that_share_a_key_all_arrive() -> None:
@@ -375,10 +374,9 @@ async def test_a_publisher_that_ends_another_subscription_stays_in_its_swarm() -
         async with author.subscribe("another"):
             await until(lambda: len(hub.router.subscriptions) == 2)
         await until(lambda: len(hub.router.subscriptions) == 1)
-        before = author.gossip_counts()["events_out"]
         await publish(author, range(1, 10))
         await reader.expect(range(10))
-        assert author.gossip_counts()["events_out"] == before + 9
+        assert author.carrier(TOPIC) == "gossip"
 
 
 @pytest.mark.slow

@@ -1,5 +1,5 @@
-"""A subscription with ``since="last"`` gets several publishers' events in the hub's order, and so ends on the last
-value. tests/sim/test_last_values.py checks the same under random faults."""
+"""Every subscription gets several publishers' events in the hub's order, and one from the last value ends on it.
+tests/sim/delivery_order.py checks the same under random faults."""
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
@@ -8,19 +8,20 @@ from unittest.mock import patch
 import pytest
 
 from broker import Spoke
+from broker.errors import StoreError
 from broker.protocol.gossip.progress import Lagging
 from tests.rig import FAST, TIMEOUT, a_hub, cut, details, not_reading, spokes, take, until
-from tests.spoke.gossip.rig import Reader, swarms_of
+from tests.spoke.gossip.rig import Reader, swarms_of, without_hub
 from tests.spoke.handlers.rig import started
 
 TOPIC = "config"
 
 
 @asynccontextmanager
-async def fleet(mode, retention=None, **config):
+async def fleet(mode, retention=None, since=None, **config):
     """Yield a hub, a device with its reader, and a function with which two workers publish versions in turns.
 
-    ``mode`` is "stream", "gossip" (publishers are members) or "hub" (the hub feeds the swarm, as with ``auto``).
+    ``mode`` is "stream", "gossip" (configured, so that publishers are members too) or "hub" (as ``auto`` chooses).
     """
     topics = {"carrier": "auto" if mode == "hub" else mode, "retention": retention or {}}
     async with a_hub(topics=topics, **config) as hub, AsyncExitStack() as stack:
@@ -30,11 +31,13 @@ async def fleet(mode, retention=None, **config):
             for version in versions:
                 await workers[version % 2].publish(TOPIC, [version, "x" * padding], confirm=True)
 
-        await publish(0, 1)
+        await publish(0)
         await stack.enter_async_context(other.subscribe(TOPIC))
-        reader = Reader(await stack.enter_async_context(device.subscribe(TOPIC, since="last")))
+        reader = Reader(await stack.enter_async_context(device.subscribe(TOPIC, since=since)))
         stack.callback(reader.task.cancel)
-        await until(lambda: reader.details)
+        await publish(1)
+        await until(lambda: reader.details and reader.details[-1][0] == 1)
+        del reader.details[:-1]
         state = hub.router.topics.by_name[TOPIC]
         if mode == "hub":
             stack.enter_context(patch("broker.protocol.gossip.mode.RETURN_DELAY", 3_600))
@@ -42,7 +45,8 @@ async def fleet(mode, retention=None, **config):
         if mode != "stream":
             await until(lambda: len(state.gossip_subscribers) == 2)
         if mode == "gossip":
-            await until(lambda: all(swarms_of(worker).is_open(TOPIC) for worker in workers))
+            await until(lambda: all(swarms_of(worker).ids(TOPIC) for worker in workers))
+        publish.workers = workers
         yield hub, device, reader, publish
 
 
@@ -80,8 +84,8 @@ async def test_gossip_that_arrives_in_reverse_is_put_in_order_without_the_hub_an
             await until(lambda: len(missed) == 4)
         with patch.object(hub.router.lagging, "try_send", return_value=False):
             for batch in reversed(missed):
-                swarms_of(device).accept_batch(*batch.args)
-            await until(lambda: plain.queued == 4)
+                swarms_of(device).accept_batch(*batch.args, **batch.kwargs)
+            plain.wake()
             reader.events.wake()
             await until(lambda: len(reader.details) == 5)
         assert await versions(reader, 5) == [1, 2, 3, 4, 5]
@@ -90,7 +94,9 @@ async def test_gossip_that_arrives_in_reverse_is_put_in_order_without_the_hub_an
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["gossip", "hub"])
-@pytest.mark.parametrize("end", ["next event", "from the store", "return", "demotion", "reconnect", "subscribe"])
+@pytest.mark.parametrize(
+    "end", ["next event", "from the store", "return", "demotion", "reconnect", "subscribe", "pause"]
+)
 async def test_a_member_that_has_missed_events_catches_up_in_the_hubs_order(mode, end, tmp_path):
     async with fleet(mode, data=tmp_path) as (hub, device, reader, publish):
         membership, ring = hub.router.swarms.by_topic[TOPIC].membership, hub.router.topics.by_name[TOPIC].ring
@@ -109,11 +115,16 @@ async def test_a_member_that_has_missed_events_catches_up_in_the_hubs_order(mode
                 membership.apply(now)
             elif end == "reconnect":
                 cut(hub, "device")
+            elif end == "pause":
+                hub.router.topics.pause(peer, [TOPIC])
+                await publish(8)
+                hub.router.topics.resume(peer, [TOPIC])
             elif end == "subscribe":
                 async with device.subscribe(TOPIC, since="last") as other:
                     assert details(await take(other, 1)) == [[6, ""]]
         await publish(7)
-        assert await versions(reader, 6) == [1, 3, 4, 5, 6, 7]
+        expected = [1, 3, 4, 5, 6, *[8] * (end == "pause"), 7]
+        assert await versions(reader, len(expected)) == expected
 
 
 @pytest.mark.slow
@@ -124,7 +135,7 @@ async def test_waiting_events_that_retention_has_removed_keep_the_hubs_order(fir
             await publish(*range(first, first + 6))
             await until(lambda: len(missed) == 6 and hub.router.topics.by_name[TOPIC].stored.first == 7)
         for batch in missed[1:]:
-            swarms_of(device).accept_batch(*batch.args)
+            swarms_of(device).accept_batch(*batch.args, **batch.kwargs)
         hub.router.lagging.on_drained(*hub.router.sessions.by_node[device.node_id])
         await until(lambda: len(reader.details) == 6)
         assert [version for version, _ in reader.details] == [1, *range(first + 1, first + 6)]
@@ -132,16 +143,84 @@ async def test_waiting_events_that_retention_has_removed_keep_the_hubs_order(fir
 
 
 @pytest.mark.slow
-async def test_one_publishers_lost_event_is_repaired_alone():
+async def test_a_lost_event_is_repaired_without_those_that_wait_for_it():
     async with fleet("hub") as (hub, device, reader, publish):
         with missing_gossip(device) as missed:
             await publish(3)
             await until(lambda: missed)
         counters = hub.router.topics.by_name[TOPIC].counters
         before = counters.repaired
-        await publish(5, 7, 9)
+        await publish(4, 5, 6)
         await until(lambda: len(reader.details) == 5)
         assert counters.repaired - before == 1
+
+
+@pytest.mark.slow
+async def test_a_member_with_a_hub_takes_the_events_of_a_publisher_without_one_in_the_hubs_order():
+    async with fleet("gossip") as (hub, _, reader, publish):
+        offline = publish.workers[0]
+        swarm = hub.router.swarms.by_topic[TOPIC]
+        async with without_hub(hub, offline):
+            with patch.object(swarm, "on_gossip", return_value=1) as late, patch.object(swarm, "on_head"):
+                await offline.publish(TOPIC, [2, ""])
+                await until(lambda: late.called and reader.events.verdict == "pending")
+                await publish(3)
+                await until(lambda: len(reader.details) == 2)
+        assert await versions(reader, 3) == [1, 3, 2]
+
+
+@pytest.mark.slow
+async def test_after_an_outage_a_subscription_from_the_last_value_ends_on_the_hubs():
+    async with fleet("gossip", since="last") as (hub, device, reader, publish), device.subscribe(TOPIC) as plain:
+        first, second = publish.workers
+        swarm = hub.router.swarms.by_topic[TOPIC]
+        async with without_hub(hub, device, first):
+            with patch.object(swarm, "on_gossip", return_value=1), patch.object(swarm, "on_head"):
+                async with without_hub(hub, second):
+                    for version, worker in enumerate((first, second), 2):
+                        await worker.publish(TOPIC, [version, ""])
+                        await until(lambda version=version: reader.details[-1][0] == version)
+                await second.flush(TIMEOUT)
+        assert await versions(reader, 4) == [1, 2, 3, 2]
+        async with device.subscribe(TOPIC, since="last") as booted:
+            assert details(await take(booted, 1)) == [[2, ""]]
+        await publish(4)
+        assert [version for version, _ in details(await take(plain, 3))] == [2, 3, 4], "only last values come twice"
+
+
+@pytest.mark.parametrize("mode", ["stream", pytest.param("hub", marks=pytest.mark.slow)])
+async def test_a_last_value_is_stored_before_it_is_delivered_and_other_topics_do_not_wait(mode, tmp_path):
+    async with fleet(mode, since="last", data=tmp_path) as (hub, device, reader, publish):
+        worker = publish.workers[0]
+        async with device.subscribe("other") as other:
+            with patch.object(hub.router.store, "schedule_commit"):
+                await worker.publish(TOPIC, [2, ""])
+                await worker.publish("other", "at once")
+                assert details(await take(other, 1)) == ["at once"]
+                booting = await AsyncExitStack().enter_async_context(device.subscribe(TOPIC, since="last"))
+                await device.call("hub.topics")
+                assert (len(reader.details), booting.queued) == (1, 0)
+            hub.router.store.schedule_commit()
+            assert await versions(reader, 2) == [1, 2]
+            assert details(await take(booting, 1)) == [[2, ""]]
+
+
+@pytest.mark.slow
+async def test_while_the_store_fails_only_the_subscribers_of_last_values_wait(tmp_path):
+    async with (
+        fleet("stream", since="last", data=tmp_path) as (hub, _, reader, publish),
+        spokes(hub.ticket, "live", "booting") as (live, booting),
+        live.subscribe(TOPIC) as plain,
+        AsyncExitStack() as stack,
+    ):
+        with patch.object(hub.router.store._engine, "write", side_effect=StoreError("the disk is full")):  # noqa: SLF001
+            await publish.workers[0].publish(TOPIC, [2, ""])
+            assert details(await take(plain, 1)) == [[2, ""]]
+            booted = await stack.enter_async_context(booting.subscribe(TOPIC, since="last"))
+            assert details(await take(booted, 1)) == [[1, ""]]
+            assert (len(reader.details), booted.queued) == (1, 0)
+        assert await versions(reader, 2) == [1, 2]
+        assert details(await take(booted, 1)) == [[2, ""]]
 
 
 async def test_a_stream_keeps_the_order_across_a_reconnect():

@@ -1,0 +1,38 @@
+"""Checks that every subscription has read each topic in the hub's order, and that those which began with the last value
+have ended on it. Each exemption is a row of the table of orders in docs/reference/guarantees.md."""
+
+from itertools import pairwise, product
+
+from tests.sim.scenario import TOPICS
+from tests.sim.world import Failure
+
+__all__ = ["check_delivery_order"]
+
+
+def check_delivery_order(run):
+    checker = run.checker
+    if len(run.hubs) > 1:
+        return
+    history = checker.verdicts.by_process[run.hubs["h1"].name]
+    has_one_history = len(checker.verdicts.histories) == 1 and not history.accepted_twice
+    unstored = {history.log[index] for index in history.unstored}
+
+    def describe(event):
+        return f"{event[1]} of {run.names[event[0][1]]}"
+
+    for one, topic in product(checker.records, TOPICS):
+        if not one.covers(topic) or one.sub.why:
+            continue
+        ordered = [event for event in history.log if event[0][0] == topic]
+        if one.since == "last" and not one.ended and ordered and topic in one.ended_on and not one.lost:
+            if (last := one.ended_on[topic]) != ordered[-1]:
+                raise Failure(f"{one.name}: ended {topic} on {describe(last)}, and the hub on {describe(ordered[-1])}")
+            checker.count("subscriptions that ended on the last value")
+        if not has_one_history:
+            continue
+        exempt = one.read_without_hub | (set() if one.since == "last" else unstored)
+        read = [event for event in one.in_order_read if event[0][0] == topic and event in history.index]
+        for before, after in pairwise(event for event in read if event not in exempt):
+            if history.index[before] > history.index[after]:
+                raise Failure(f"{one.name}: read {topic} {describe(before)} before {describe(after)}, unlike the hub")
+        checker.count("subscriptions in the hub's order")
