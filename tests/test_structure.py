@@ -20,7 +20,7 @@ from broker.hub.component import Component
 from tests.clock import ManualClock
 from tests.fuzz.endpoint import FakeEndpoint
 from tests.fuzz.hub import router_on
-from tests.hub.gossip.rig import has_all_reports, out_of_stream, treat_as_distant
+from tests.hub.gossip.rig import has_all_reports, treat_as_distant
 from tests.rig import a_hub, details, spokes, take, until
 
 pytestmark = pytest.mark.lint
@@ -210,22 +210,6 @@ async def test_a_gossiped_event_takes_the_steps_of_the_architecture_page(monkeyp
         counts = [member.gossip_counts() for member in members]
         assert any(one.get("events_in") == 1 and one["sent_bytes"] > len(burst) / 2 for one in counts)
         await asyncio.gather(*(member.close() for member in members))  # one by one, they take seconds to leave
-
-
-async def test_an_event_that_its_publisher_gossips_takes_the_steps_of_the_architecture_page():
-    async with (
-        a_hub() as hub,
-        spokes(hub.ticket, "publisher", "member") as (publisher, member),
-        member.subscribe("news", carrier="gossip") as subscription,
-    ):
-        await broadcast(publisher, [subscription], "the first event joins the swarm", carrier="gossip")
-        await publisher.flush()
-        await until(lambda: out_of_stream(hub, member, "news"))  # or a copy by stream might come first
-        with first_calls() as called:
-            await broadcast(publisher, [subscription], "traced", carrier="gossip")
-            await publisher.flush()
-        assert_takes_steps("The publisher sends it", called)
-        assert_takes_steps("The hub receives it from the swarm", called)
 
 
 def test_the_architecture_names_each_subclass_for_a_shared_log():

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from broker.hub.gossip.peers import DISCONNECT_GRACE
 from broker.spoke.runtime import GOSSIP_CAPABILITIES
 from tests.hub.gossip.fleet import Fleet, node

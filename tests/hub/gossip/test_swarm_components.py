@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from broker import _gossip_ext as ext
-from broker.hub.gossip import directory, peers, swarms
+from broker.hub.gossip import directory, swarms
 from broker.hub.gossip import forwarding as forwards
 from broker.hub.gossip.forwarding import (
     HEAD_DELAYS,

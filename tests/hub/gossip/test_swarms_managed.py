@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from broker.config import AccessConfig, LimitsConfig, ScopeConfig, TopicsConfig
-from broker.hub.gossip.forwarding import MAX_WAITING_EVENTS
 from broker.hub.gossip.peers import MAX_UNUSED_PEERS
 from broker.protocol.gossip.policy import MAX_SILENCE, MAX_SWARM_FIRST, RETURN_DELAY, STANDBY_TIMEOUT
 from broker.protocol.gossip.progress import WINDOW_BYTES

@@ -518,9 +518,7 @@ def play(rng):
         match rng.randrange(14):
             case 0 | 1 | 2 if peer not in one and (node := rng.choice((peer, peer, 1))) not in banned:
                 nodes[peer] = node
-                swarm.admit(
-                    peer, subscribes=rng.random() < 0.8, is_hub=not node, node=str(node), site=rng.choice(("", "a"))
-                )
+                swarm.admit(peer, subscribes=rng.random() < 0.8, node=str(node), site=rng.choice(("", "a")))
                 if rng.random() < 0.5:
                     said.add(peer)
                     swarm.report(peer, True, place=claims[peer])

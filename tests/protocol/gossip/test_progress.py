@@ -9,7 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.protocol.gossip.policy import MAX_LAG, MAX_PAUSE, MAX_SILENCE, MIN_RATE
-from broker.protocol.gossip.progress import CHECKPOINT_BYTES, REPORT_DELAY, WINDOW_BYTES, Lagging, SwarmProgress
+from broker.protocol.gossip.progress import (
+    CHECKPOINT_BYTES,
+    MAX_SEQUENCES,
+    REPORT_DELAY,
+    WINDOW_BYTES,
+    Lagging,
+    SwarmProgress,
+)
 
 KEY = ("publisher", "epoch")
 PEERS = range(10)
@@ -51,6 +58,18 @@ def test_a_member_owes_nothing_from_before_it_joined_nor_its_own_events() -> Non
         progress.on_report(peer, ("late", "epoch"), 1, 0.3)
     assert progress.check(0.2 + REPORT_DELAY, has_room=True) == []
     assert progress.idle
+
+
+@pytest.mark.parametrize(("others", "is_remembered"), [(MAX_SEQUENCES - 1, True), (MAX_SEQUENCES, False)])
+def test_the_sequences_that_are_followed_have_a_bound(others: int, is_remembered: bool) -> None:
+    progress = swarm(0)
+    report(progress, PEERS, 1, 0.0)
+    for number in range(others):
+        progress.on_report(0, (f"publisher {number}", "epoch"), 1, 0.0)
+    progress.add(KEY, 1, CHECKPOINT_BYTES, 0.1)
+    for peer in PEERS:
+        progress.on_report(peer, ("publisher 0", "epoch"), 1, 0.2)
+    assert progress.idle == is_remembered
 
 
 def test_a_member_whose_stream_was_held_back_is_found_late_for_the_burst_that_it_joined() -> None:

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from broker import Hub, connect
+from broker import Hub
 from tests.ext.rig import AUTHOR, batch, raw
 from tests.ext.swarms import compressed
-from tests.hub.gossip.rig import GOSSIP, event, gossip_peers, joined
-from tests.rig import TIMEOUT, MetricValues, a_hub, spokes, until
-from tests.spoke.gossip.rig import NO_GOSSIP, TOPIC, publish, reading, swarm_of, swarms_of
+from tests.hub.gossip.rig import event, gossip_peers
+from tests.rig import TIMEOUT, MetricValues, until
+from tests.spoke.gossip.rig import TOPIC, publish, reading, swarm_of
 
 pytestmark = pytest.mark.timeout(60)
 
