@@ -112,9 +112,9 @@ def test_kiosks_keep_running_at_the_new_hub_and_install_an_update(package, tmp_p
     office.start_hub()
     versions["current"] = version_of(office.hub)
     assert versions["current"] != versions["released"]
-    # Events go by stream until the swarm has formed. One event by gossip could still be that of the old hub.
+    # Events go by stream until the swarm has formed, and always to the release, which has another version of gossip.
     version, deadline = 1, time.monotonic() + PATIENCE
-    while received_by_gossip(office.hub) < 2:
+    while version < 3 or (package == "current" and received_by_gossip(office.hub) < 2):
         assert time.monotonic() < deadline, "gossip does not carry the events"
         version += 1
         push(office, version, folders)

@@ -27,8 +27,7 @@ async def test_topics_cross_whether_or_not_they_are_stored(server, tmp_path, con
         assert await stored.settle(TIMEOUT) == await verdict(second, "stored.>") == "complete"
 
 
-async def test_a_topic_that_only_another_hub_stores_is_unknown_without_a_swarm(server, tmp_path, monkeypatch):
-    monkeypatch.setattr("broker.hub.gossip.swarms.MAX_SWARMS", 0)
+async def test_a_topic_that_only_another_hub_stores_is_unknown(server, tmp_path):
     store = {"engine": server.url}
     async with (
         a_hub(data=tmp_path / "first", store=store, topics={"retention": {"jobs.1": False}}) as first,
@@ -45,14 +44,3 @@ async def test_a_topic_that_only_another_hub_stores_is_unknown_without_a_swarm(s
         assert "another hub" in group.why
 
 
-async def test_a_topic_that_only_another_hub_stores_crosses_by_a_swarm(server, tmp_path):
-    store = {"engine": server.url}
-    async with (
-        a_hub(data=tmp_path / "first", store=store, topics={"retention": {"jobs": False}}) as first,
-        joined(first, tmp_path, store=store) as second,
-    ):
-        await publish(second, "jobs")
-        async with connect(first.ticket) as spoke, spoke.subscribe("jobs", since="start") as events:
-            assert details(await take(events, 1)) == ["jobs"]
-            await until(lambda: second.router.swarms.by_topic)
-            assert (await events.settle(TIMEOUT)).startswith(("complete", "repaired"))
