@@ -74,6 +74,9 @@ KEYS: Final[dict[str, tuple[Any, ...]]] = {
     "data": ("", "AAAA", "x", "A" * 400),
     "first": SEQS,
     "gossiped": SEQS,
+    "subscription": ("t", "x" * 65),
+    "had": ([], *([[node, EPOCHS[0], seq]] for node in NODES for seq in (1, 2, 2**53))),
+    "anyway": (True, False),
 }
 TYPES: Final[dict[str, tuple[str, ...]]] = {
     "hub.register": ("name", "invite"),
@@ -97,8 +100,21 @@ TYPES: Final[dict[str, tuple[str, ...]]] = {
     "topic.lost": ("topic", "author", "epoch", "from", "to"),
     "hub.error": ("code", "message"),
     "topic.x": (),
+    "topic.last": ("topic", "subscription", "had", "anyway"),
 }
-REQUIRED: Final = {"requestId", "operationId", "topic", "epoch", "seq", "from", "to", "generation", "joined", "data"}
+REQUIRED: Final = {
+    "requestId",
+    "operationId",
+    "topic",
+    "epoch",
+    "seq",
+    "from",
+    "to",
+    "generation",
+    "joined",
+    "data",
+    "subscription",
+}
 SWARM_STATE: Final = {
     "linked": True,
     "pin": True,
@@ -139,6 +155,7 @@ class Peers:
             detail["topics"] = script.many(3, lambda: script.one(TOPICS)) or script.one(ANY)
         if type == "__subscribe":
             detail["since"] = self._since()
+            detail["last"] = bool(kind & 1)
         if type == "hub.register":
             detail["operations"] = [
                 {"id": id, "kind": "subscription" if id == "watch" else script.one(KINDS)}

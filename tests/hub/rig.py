@@ -1,5 +1,7 @@
 """Helpers that reach into the private state of a hub or spoke, where the hub's tests have no public way to do so."""
 
+from copy import copy
+
 
 def disconnect_from_hub(spoke, reason):
     """Make a spoke drop its connection to the hub from its own side."""
@@ -8,7 +10,10 @@ def disconnect_from_hub(spoke, reason):
 
 def full_peer_list_frames(hub, added, removed):
     """Return the frames in which a hub would send a full ``hub.peers`` list."""
-    return hub.router.swarms.members.peers._frames(added, removed, full=True)
+    peers, frames = copy(hub.router.swarms.members.peers), []
+    peers._queue = lambda _peer, frame: frames.append(frame)
+    peers._send(1, added, removed, full=True)
+    return frames
 
 
 def set_swarm_generations(cluster, base, overrides):

@@ -16,8 +16,9 @@ pytestmark = pytest.mark.slow
 FIRST, MORE = 10, 40
 LOOPBACK = "127.0.0.1:0"
 """The hub keeps each address of a spoke, so with a wildcard the result would depend on the machine's interfaces."""
-MAX_BYTES = 2_700
-"""Maximum bytes per session. Measured: 2,470 (CPython 3.11). One more deque per session would add 624."""
+MAX_BYTES = 3_000
+"""Maximum bytes per session. Measured: 2,470 to 2,820 (CPython 3.11), because a dict that Python reuses stays charged
+to its first user. One more deque per session would add 624."""
 
 
 def held_by_the_hub() -> int:

@@ -42,5 +42,3 @@ async def test_a_topic_that_only_another_hub_stores_is_unknown(server, tmp_path)
         assert await group.settle(TIMEOUT) == "unknown"
         assert "another hub" in events.why
         assert "another hub" in group.why
-
-

@@ -74,6 +74,7 @@ class Arrival(NamedTuple):
     Attributes:
         previous: Their predecessor, unless that is of the same sequence or unknown.
         is_ordered: Whether they come from the hub.
+        only_waits: Whether they were not missing when they came, and so do not count as repaired.
     """
 
     key: Key
@@ -82,6 +83,7 @@ class Arrival(NamedTuple):
     size: int
     previous: Origin | None
     is_ordered: bool = True
+    only_waits: bool = False
 
     @property
     def last(self) -> int:
@@ -114,6 +116,8 @@ class HubOrder:
         self.streams: dict[str, Origin | None] = {}
         """The topics whose next event on the stream may have to wait, each with its predecessor. None means that the
         stream has a hole, and is of no use until the hub has rewound it."""
+        self._streamed: dict[str, dict[Key, int]] = {}
+        """For those topics, the newest number of each sequence that the stream has brought since it began to wait."""
         self._lacked: dict[Key, int] = {}
         """For sequences with waiting events, the highest number of which the hub has said that it will send no copy."""
         self._rewinds: dict[str, Sequence[str]] = {}
@@ -128,7 +132,7 @@ class HubOrder:
         """Record that the hub has answered a request. After a rewind, the stream is in order again."""
         patterns = self._rewinds.pop(tag, ())
         for topic in [topic for topic in self.streams if any(matches(pattern, topic) for pattern in patterns)]:
-            del self.streams[topic]
+            self.on_stream_caught_up(topic)
 
     def on_disconnected(self) -> None:
         self._rewinds.clear()
@@ -137,6 +141,20 @@ class HubOrder:
         """Record that a topic's next event on the stream comes after ``previous``."""
         if self.streams.get(topic, previous) is not None:
             self.streams[topic] = previous
+            self._streamed.pop(topic, None)
+
+    def on_stream_waits(self, key: Key, seq: int) -> None:
+        """Record that a topic's stream has brought an event which must wait, so that its next one must too."""
+        self.streams[key[0]] = Origin(*key[1:], seq)
+        self._streamed.setdefault(key[0], {})[key] = seq
+
+    def on_stream_caught_up(self, topic: str) -> None:
+        del self.streams[topic]
+        self._streamed.pop(topic, None)
+
+    def is_late(self, arrival: Arrival) -> bool:
+        """Return whether the stream has brought later events of the same sequence. These cannot follow those."""
+        return arrival.last <= self._streamed.get(arrival.key[0], {}).get(arrival.key, 0)
 
     def has(self, topic: str, origin: Origin) -> bool:
         """Return whether an event has been delivered, or reported as lost."""

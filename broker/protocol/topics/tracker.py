@@ -203,9 +203,7 @@ class Tracker:
         if seq != self.next and not self._can_hold(index, seq):
             self.overflowed += 1
             return []
-        gap = self.gaps[index]
-        if gap.requests or (seq > self.catchup and not gap.early):
-            self.repaired += 1
+        self.repaired += self.is_repair(seq)
         self.received += 1
         self._cut(index, seq, seq, now)
         self._promote(now)
@@ -214,6 +212,13 @@ class Tracker:
             return []
         self.next = seq + 1
         return [item, *self._release()]
+
+    def is_repair(self, seq: int) -> bool:
+        """Return whether an event that arrives now fills a gap, and counts as repaired."""
+        if (index := self._find_gap(seq)) is None:
+            return False
+        gap = self.gaps[index]
+        return gap.requests > 0 or (seq > self.catchup and not gap.early)
 
     def on_replayed(self, count: int, now: float) -> bool:
         """Accept the next ``count`` events in one step if they are part of a replay that the hub has announced, and

@@ -31,6 +31,7 @@ from tests.hub.cluster.rig import (
 from tests.rig import MetricValues, details, take, until
 
 STREAM_ONLY = SpokeOptions(gossip=False)
+GOSSIP = FAST | {"topics": {"carrier": "gossip"}}
 
 
 @asynccontextmanager
@@ -134,7 +135,7 @@ async def test_a_ticket_names_the_other_hubs(tmp_path: Path, dead_address) -> No
 
 async def test_a_ban_holds_in_the_whole_cluster(tmp_path: Path) -> None:
     async with (
-        two_hubs(tmp_path, topics={"carrier": "gossip"}) as (one, two),
+        two_hubs(tmp_path, GOSSIP) as (one, two),
         connect(two.ticket, name="good") as good,
         connect(two.ticket, name="bad") as bad,
         good.subscribe("x.y") as events,
@@ -172,7 +173,7 @@ def same_generation(one: Hub, two: Hub, topic: str) -> bool:
 async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, banning: int) -> None:
     """Only the hub that told a NodeId of a swarm knows that it did."""
     async with (
-        two_hubs(tmp_path, topics={"carrier": "gossip"}) as hubs,
+        two_hubs(tmp_path, GOSSIP) as hubs,
         connect(hubs[0].ticket, name="bad") as bad,
         connect(hubs[0].ticket, name="one") as one,
         connect(hubs[1].ticket, name="two") as two,
@@ -262,8 +263,7 @@ async def test_without_an_invite_nobody_joins(tmp_path: Path) -> None:
         assert not one.router.swarms.cluster.others
         async with connect(one.ticket) as spoke:
             send_control(spoke, "hub.realm", {"base": 99, "kept": {}, "hubs": [], "admitted": {}, "banned": []})
-            send_control(spoke, "hub.peers", {"add": [], "remove": [], "full": True})
-            await until(lambda: not spoke.connected or spoke.counts()["connects"] > 1)
+            await spoke.publish("x", "follows that message", confirm=True)
         assert one.router.swarms.cluster.generation("x") == 1
 
 

@@ -35,7 +35,6 @@ MESSAGE_BYTES = GossipConfig().message_bytes
 
 EventId = tuple[str, str, int]
 """An event's publisher, epoch and sequence number."""
-"""More events than a publisher may lead a member that has received one."""
 GOSSIP: dict[str, Any] = {"topics": {"carrier": "gossip"}}
 NO_GOSSIP = {"gossip": {"enabled": False}}
 

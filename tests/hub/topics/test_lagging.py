@@ -201,6 +201,7 @@ def test_sequence_announcements_precede_unread_events() -> None:
 
 def test_queued_announcements_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lagging_module, "MAX_QUEUED_NOTICES", 4)
+    monkeypatch.setattr(lagging_module, "MAX_NOTICE_BYTES", 100)
     rig, closed = OneTopic(Ring()), list[int]()
     monkeypatch.setattr(rig.sessions, "close_slow_consumer", lambda peer, _why: closed.append(peer))
     rig.endpoint.full.add(1)

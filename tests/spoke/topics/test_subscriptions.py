@@ -51,10 +51,11 @@ async def test_a_gap_before_the_confirmed_start_is_dropped() -> None:
     hub = FakeHub()
     subscription = hub.subscribe()
     hub.manager.on_gossip(T, A, E, 7, events(7, 8))
-    assert subscription.verdicts[0].missing == ((1, 6),)
+    assert subscription.verdicts[0].missing == ((1, 8),)
     hub.send_begin(row(6, 6))
-    assert subscription.verdicts[0].missing == ((6, 6),)
+    assert subscription.verdicts[0].missing == ((6, 8),), "those that wait count as missing"
     hub.manager.on_gossip(T, A, E, 6, events(6, 6))
+    hub.manager.on_batch()
     assert await read(subscription) == [6, 7, 8]
 
 
