@@ -262,7 +262,7 @@ class AgainstAHub(RuleBasedStateMachine):
         self.inside: set[str] = set()
         self.peers: dict[str, set[str]] = {}
         self.beats: dict[str, int] = {}
-        """Heartbeats since the swarm was joined."""
+        """The hub's heartbeats and events since the swarm was joined."""
         self.heard: set[str] = set()
         self.by_word: set[str] = set()
         """The swarms that had a neighbour and a message while the hub was disconnected, which then counts as joined."""
@@ -331,7 +331,7 @@ class AgainstAHub(RuleBasedStateMachine):
     def hear(self, data: st.DataObject, beat: bool) -> None:
         if self.inside:
             id = data.draw(st.sampled_from(sorted(self.inside)))
-            self.beats[id] += beat
+            self.beats[id] += beat or (self.up and self.machine.mode != "standby")
             self.heard.add(id)
             self.look(id)
             self.apply(self.machine.handle(HeartbeatReceived(id) if beat else MessageReceived(id), self.now))
