@@ -56,6 +56,8 @@ async def test_a_subscription_whose_hub_ignores_its_pause(monkeypatch: pytest.Mo
     assert got == list(range(1, bound + 101))
     assert owner.asked == ["pause", "again"], "the dropped events are requested again"
     assert events.verdict == "pending"
+    events.receive("a", "y", "e", 1, [Event("a", "new", {"author": "y", "epoch": "e", "seq": 1})], 0.0)
+    assert events.queued == 1, "new events do not wait for a hub that never rewinds"
 
 
 @pytest.mark.slow

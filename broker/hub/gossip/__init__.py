@@ -12,7 +12,7 @@ feed         what the hub sends into one swarm, and the members' progress
 swarm        one swarm's lifecycle and incoming events
 metrics      the Prometheus metrics of all swarms
 members      connection, subscription and access changes, applied to all swarms
-unshared     the reports between hubs of the swarms that they decline or leave
+unshared     the reports between hubs of their connections
 swarms       which topics have a swarm, and the timer that serves them
 bursts       the choice between streams and gossip for a burst
 throttle     the ingress throttle, which holds a burst until then
