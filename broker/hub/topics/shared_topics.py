@@ -26,7 +26,6 @@ from broker.hub.topics.watermarks import SharedWatermarks
 from broker.protocol.messages import ProgressMessage
 from broker.protocol.topics.patterns import check_pattern
 from broker.protocol.topics.retention import any_durable
-from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.shared_ring import LoggedRun, SharedRing
 from broker.protocol.wire import CloseCode
 from broker.runtime.clock import Alarm
@@ -59,10 +58,6 @@ class SharedTopics(Topics, StoreListener):
         self._looks = 0
         self._is_looking = False
         self._impatience = Alarm(self._clock, partial(self._release, None))
-
-    def _new_ring(self) -> Ring:
-        config = self._config
-        return SharedRing(capacity_events=config.ring_events, capacity_bytes=config.ring_bytes, arrivals=self._arrivals)
 
     def ensure_stored(self, state: TopicState, row: TopicRow | None = None, *, required: bool = False) -> bool:
         super().ensure_stored(state, row, required=required)
