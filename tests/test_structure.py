@@ -107,10 +107,15 @@ def test_each_component_is_listed_once_and_each_message_has_one_handler():
     assert sorted(set(types)) == sorted(types)
 
 
-def test_only_fault_injection_patches_anything():
+def test_only_fault_injection_and_the_simulated_redis_patch_anything():
+    """The modules that talk to Redis are among `IO_MODULES`, so the simulator cannot pass them its clock."""
     paths = [path for folder in ("sim", "fuzz") for path in (ROOT / "tests" / folder).glob("*.py")]
     patching = {path.name for path in paths if re.search(r"setattr\(|sys\.modules|mock", path.read_text())}
-    assert {name for name in patching if not name.startswith("test_")} == {"mutations.py", "old_faults.py"}
+    assert {name for name in patching if not name.startswith("test_")} == {
+        "mutations.py",
+        "old_faults.py",
+        "cluster.py",
+    }
 
 
 def section_under(heading):

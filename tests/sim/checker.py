@@ -87,8 +87,6 @@ class SubscriptionRecord:
     """The connection on which ``first_reply`` was sent."""
     reply: SubscribeReply | None = None
     """The hub's latest reply before the start was confirmed. Events that a hub accepts after it are due."""
-    served_by: set[str] = field(default_factory=set)
-    """The hubs that have replied to the subscription."""
     replied_on: int = 0
     """The connection on which the subscription last received a reply."""
     small_table: bool = False
@@ -204,7 +202,6 @@ class Checker:
         if seq > self.newest.get(key, 0):
             raise Failure(f"{hub} accepted {_describe(key)} {seq}, which was never published")
         self.accepted_by.setdefault(hub, []).append((key, seq))
-        self.order.on_accepted(key, seq, hub.partition("r")[0])
         self.verdicts.by_process[hub].on_accepted(key, seq)
         accepted = self.accepted.setdefault(key, {})
         self.count("taken")
@@ -248,16 +245,15 @@ class Checker:
         self.by_tag[spoke, tag] = record
         return record
 
-    def on_subscribe_reply(self, hub: str, spoke: str, tag: str, incarnation: str, number: int, conn: int) -> None:
-        """Record that a hub replies to a subscribe request with the watermark ``(incarnation, number)``.
+    def on_subscribe_reply(self, spoke: str, tag: str, reply: SubscribeReply, conn: int) -> None:
+        """Record that a hub replies to a subscribe request.
 
         The spoke repeats the request until a reply arrives, and starts from the reply that it receives.
         """
         if (record := self.by_tag.get((spoke, tag))) is None:
             return
-        record.served_by.add(hub)
         if record.sub.handshake.phase is not CONFIRMED:
-            record.reply = self.verdicts.reply(incarnation, number)
+            record.reply = reply
             record.due.clear()
             if not record.sub.handshake.has_start and record.first_reply_conn != conn:
                 record.first_reply, record.first_reply_conn = record.reply, conn

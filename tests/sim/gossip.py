@@ -103,20 +103,6 @@ class Gossip:
         self.counts: dict[str, int] = {}
         self.published_up_to: dict[tuple[str, str, str], int] = {}
         """The highest number of each sequence that was published to a swarm."""
-        self.heard_by: dict[tuple[tuple[str, str, str], int], set[str]] = {}
-        """By event, the hubs that it has reached through a swarm."""
-
-    def on_heard(self, hub: str, key: tuple[str, str, str], first: int, events: int) -> None:
-        for seq in range(first, first + events):
-            self.heard_by.setdefault((key, seq), set()).add(hub)
-
-    def open_batch_at(
-        self, hub: str, topic: str, data: bytes, hubs: Sequence[str]
-    ) -> tuple[str, str, int, list[Frame]]:
-        """Open a gossip message that a hub has missed, and that a member of the swarm passes on to it."""
-        author, epoch, first, frames = batch = open_batch(topic, data, hubs)
-        self.on_heard(hub, (topic, author, epoch), first, len(frames))
-        return batch
 
     def count(self, what: str, more: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + more
@@ -416,8 +402,6 @@ class SimSwarm:
             self.endpoint.trace(
                 f"{self.topic}: batch {first}..{first + len(frames) - 1} of {author[-4:]} by {signer[-4:]}"
             )
-            if (host := self.endpoint.process.host).startswith("h"):
-                self.gossip.on_heard(host, (self.topic, author, epoch), first, len(frames))
             whole = [self._assemble((author, epoch, seq), one) for seq, one in enumerate(frames, first)]
             events = in_parts(whole) if self._parts else whole
             self._notify(lambda to: to.gossiped(self.id, author, epoch, first, events, by_hub=signer != author))

@@ -1,7 +1,6 @@
 """A simulated hub: the real `HubRouter` with all its components, on a simulated endpoint.
 
-The HTTP port and the data directory are not simulated. `SimHub.admit_hub` replaces the request with which a new hub
-asks for the cluster's secret (broker/hub/cluster/joining.py).
+The HTTP port and the data directory are not simulated. cluster.py has the hubs that share a Redis.
 """
 
 from __future__ import annotations
@@ -25,31 +24,30 @@ from broker.config import (
 )
 from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubMetrics
+from broker.hub.store.topic_store import OpenedStore
 from broker.hub.topics.holding import Holding
 from broker.hub.topics.requests import SubscribeRequest
 from broker.hub.topics.state import TopicState
-from broker.hub.topics.watermarks import Listed, Watermarks
+from broker.hub.topics.watermarks import Listed, SharedWatermarks, Watermarks
 from broker.hub.wiring import Factories, HubRouter
 from broker.keys import HubState
 from broker.protocol.calls.table import CallEnded, CallTable, Effect
-from broker.protocol.codec import decode
-from broker.protocol.messages import LostMessage
 from broker.protocol.ticket import MESSAGE_BYTES, Ticket
 from broker.protocol.topics.positions import WATERMARKS_KEY
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from broker.protocol.wire import CloseCode
 from broker.spoke.topics.publisher import REWIND_FRAME
 from tests.sim.call_checker import CallChecker
-from tests.sim.checker import Checker
+from tests.sim.checker import Checker, Key
 from tests.sim.endpoint import SimEndpoint
-from tests.sim.gossip import Gossip
+from tests.sim.gossip import Gossip, open_batch
 from tests.sim.network import SimConnection
 from tests.sim.recorders import RecordedRing, recorders
 from tests.sim.scenario import HubSpec
 from tests.sim.store import Disk
 from tests.sim.world import Failure, Process
 
-__all__ = ["SimHub"]
+__all__ = ["SimHub", "config", "restored"]
 
 REPLAY = b'"since":"start"'
 LOG_OPEN_PREFIX = b'{"type":"topic.log.open"'
@@ -112,9 +110,7 @@ class HubEndpoint(SimEndpoint):
 class SimHub(Process):
     """One hub process in a simulated run.
 
-    ``previous`` is the process that it replaces, whose saved state it inherits. Without one, ``cluster`` is the reply
-    of the hub that it joins, or None if it founds the cluster. ``dial`` connects it to another hub, and later calls
-    `on_dialled` or `on_dial_failed` with the token.
+    ``previous`` is the process that it replaces, whose saved state it inherits.
     """
 
     def __init__(
@@ -128,8 +124,6 @@ class SimHub(Process):
         *,
         checker: Checker,
         sequence_limits: SequenceTableLimits,
-        dial: Callable[[SimHub, int, str], None],
-        cluster: Mapping[str, Any] | None = None,
         disk: Disk | None = None,
     ) -> None:
         super().__init__(gossip.world, name, offset=1_000.0 if previous is None else previous._offset + 1_000.0)
@@ -148,30 +142,34 @@ class SimHub(Process):
         self._log_readers: set[int] = set()
         """The connections that have subscribed to the log."""
         self.endpoint = HubEndpoint(self, node_id, gossip)
-        self.endpoint.dials = lambda token, peer: dial(self, token, peer)
         self.ticket = Ticket(node_id, tuple(self.endpoint.addrs()))
         self.cluster: Cluster
         self.router: HubRouter
-        self.run(self._build, config, previous, cluster)
+        self.is_ready = False
+        """Whether the hub accepts connections."""
+        self.run(self._start, previous)
 
-    def _build(self, config: HubConfig, previous: SimHub | None, cluster: Mapping[str, Any] | None) -> None:
-        endpoint = cast(Any, self.endpoint)
-        if previous is not None:
-            self.cluster = _restored(previous.cluster)
-        else:
-            self.cluster = (
-                Cluster.from_message(None, self.node_id, cluster)
-                if cluster
-                else Cluster.load(None, self.node_id, self.rng)
-            )
+    def _start(self, previous: SimHub | None) -> None:
+        self.cluster = restored(previous.cluster) if previous else Cluster.load(None, self.node_id, self.rng)
+        self._build(previous, self.disk and self.disk.opened_by(self))
+        self._checker.verdicts.on_hub_started(self.name, self.router.losses.incarnation)
+        if self.disk is not None:
+            self._checker.verdicts.by_process[self.name].on_restored(self.disk.ever, self.router.store.policy_for)
+        self.router.links.start()
+        self.is_ready = True
+
+    def _build(self, previous: SimHub | None, store: OpenedStore | None) -> None:
+        endpoint, config = cast(Any, self.endpoint), self._config
         recorded = recorders(self.world, self._checker)
         factories = Factories(
             partial(RecordedCalls, self._call_checker),
             partial(recorded["Ring"], sequence_limits=self._sequence_limits),
             recorded["Sequences"],
-            partial(self.endpoint.gossip.open_batch_at, self.host),
+            open_batch,
             partial(RecordedWatermarks, self, self._checker),
             check_keys=lambda _node_ids: None,
+            shared_ring=partial(recorded["SharedRing"], sequence_limits=self._sequence_limits),
+            shared_watermarks=partial(RecordedSharedWatermarks, self, self._checker),
         )
         router = self.router = HubRouter(
             config,
@@ -185,7 +183,7 @@ class SimHub(Process):
             ticket=lambda _secret: self.ticket,
             admissions=None if previous is None else previous.admission.state,
             factories=factories,
-            store=self.disk and self.disk.opened_by(self),
+            store=store,
             saved_state=previous.saved_state if previous else HubState(),
         )
         self.saved_state = HubState(port=7, life=router.losses.life)
@@ -193,28 +191,18 @@ class SimHub(Process):
         router.topics._replies.max_listed = 0
         if previous is not None:
             router.reservations.expect_reconnects(config.topics.max_block)
-        self._checker.verdicts.on_hub_started(self.name, router.losses.incarnation)
-        if self.disk is not None:
-            self._checker.verdicts.by_process[self.name].on_restored(self.disk.ever, router.store.policy_for)
         self.endpoint.swarm_handler = router.swarms
         self.endpoint.batch_done = lambda: router.batch_done(1)
-        router.links.start()
+
+    @property
+    def is_serving(self) -> bool:
+        return self.alive and self.is_ready and not self.frozen
 
     # -- tests.sim.network.ConnectionEnd
 
     def on_opened(self, connection: SimConnection, node_id: str) -> None:
         self.endpoint.connections[connection.id] = connection
         self.run(self.router.opened, connection.id, node_id, True, 0)
-        self.run(self.router.batch_done, 1)
-
-    def on_dialled(self, connection: SimConnection, node_id: str, token: int) -> None:
-        """Handle a connection that this hub has opened to another hub."""
-        self.endpoint.connections[connection.id] = connection
-        self.run(self.router.opened, connection.id, node_id, False, token)
-        self.run(self.router.batch_done, 1)
-
-    def on_dial_failed(self, token: int) -> None:
-        self.run(self.router.dial_failed, token, "unreachable", None, "simulated")
         self.run(self.router.batch_done, 1)
 
     def on_frames(self, connection: SimConnection, frames: list[bytes]) -> None:
@@ -226,9 +214,6 @@ class SimHub(Process):
                 self._checker.count("rewinds")
             if any(frame.startswith(LOG_OPEN_PREFIX) for frame in frames):
                 self._log_readers.add(connection.id)
-            if len(self.cluster.others) > 1 and self.router.sessions.is_hub(connection.id):
-                for lost in (LostMessage.read(decode(one).detail) for one in frames if one.startswith(LOST_PREFIX)):
-                    self._checker.order.on_denied(lost.range[:3], range(lost.a, lost.b + 1))
             self.run(self.router.frames, connection.id, frames)
             self.run(self.router.batch_done, 1)
 
@@ -251,13 +236,21 @@ class SimHub(Process):
         self.run(self.router.flush_all)
         self.run(self.router.watermarks.broadcast, swarms=True)
 
-    def stop(self) -> None:
-        """Shut down cleanly: save the watermark and close all connections."""
+    def stop(self, then: Callable[[], None]) -> None:
+        """Shut down cleanly: save the watermark and close all connections. Call ``then`` when the process has ended."""
+        self._save_watermark()
+        self._close_connections()
+        self.alive = False
+        then()
+
+    def _save_watermark(self) -> None:
         mark = self.run(self.router.watermarks.checkpoint)
         self.saved_state = HubState(port=7, mark=mark, life=self.router.losses.life)
+
+    def _close_connections(self) -> None:
+        self.is_ready = False
         for conn in list(self.endpoint.connections):
             self.endpoint.close_connection(conn, CloseCode.GOING_AWAY, "stopped")
-        self.alive = False
 
     def ban(self, node_id: str) -> None:
         self._checker.verdicts.banned_at.setdefault(node_id, self.world.now)
@@ -292,18 +285,14 @@ class SimHub(Process):
         holding.admit = watched_admit
         self.router.sessions.deny = watched_deny
 
-    def admit_hub(self, ticket: Ticket) -> dict[str, Any]:
-        """Admit another hub to the cluster, and return the cluster state to send to it."""
-        self.run(self.router.links._learn, ticket)
-        self.run(self.router.flush_all)
-        return self.cluster.to_message(self.ticket, secret=True)
-
     # -- checks
 
     @property
     def busy(self) -> str | None:
         """Describe the work that the hub still has in progress, or return None if it is idle."""
         router = self.router
+        if not self.is_ready:
+            return f"{self.name}: is starting or stopping"
         if len(router.calls):
             return f"{self.name}: {len(router.calls)} calls"
         connected = {session.node_id for session in router.sessions.hubs()}
@@ -330,7 +319,7 @@ class SimHub(Process):
             one.ring.sequences.evicted_count for one in topics.by_name.values()
         )
 
-    def check_metrics(self, taken: int) -> None:
+    def check_metrics(self) -> None:
         """Check the hub's event counters against the traffic that the simulator observed."""
         rows, totals = self.router.metrics._topics.rows.values(), self.router.swarms.totals
         topics = [counters for row in rows for counters in row.by_carrier.values()]
@@ -338,17 +327,20 @@ class SimHub(Process):
             sum(getattr(one, what) for one in topics) for what in ("published", "delivered", "lost")
         )
         sent = self.endpoint.sent_to_spokes + sum(counts.delivered for counts in self.router.groups.counts.values())
-        if published != taken:
+        if published != (taken := self._count_published()):
             raise Failure(f"{self.name} counts {published} published, but accepted {taken}")
         # A page of the log is counted when it is queued, and is never sent if its reader's connection ends first.
         if delivered < sent or (delivered > sent and self._log_readers <= self.endpoint.connections.keys()):
             raise Failure(f"{self.name} counts {delivered} delivered, but sent {sent}")
         # A subscriber that lags behind retention is told the whole removed range, but only what it missed is counted.
-        removed = self.disk is not None and any(self.router.store.rules.values())
+        removed = self.router.store.persistent and any(self.router.store.rules.values())
         if lost < self.endpoint.lost_to_spokes and not removed:
             raise Failure(f"{self.name} counts {lost} lost, but reported {self.endpoint.lost_to_spokes}")
         if not totals.repairs_served <= self.repairs:
             raise Failure(f"{self.name} counts {totals.repairs_served} repairs, but was asked {self.repairs} times")
+
+    def _count_published(self) -> int:
+        return len(self._checker.accepted_by.get(self.name, ()))
 
     def check(self) -> None:
         for state in self.router.topics.by_name.values():
@@ -369,19 +361,12 @@ class SimHub(Process):
                         count("members alone at a site" if member.site else "members without a site")
 
 
-class RecordedWatermarks(Watermarks):
-    """`Watermarks` that tell the checker what each watermark covers, and which one a subscribe reply carries."""
+class RecordedReplies(Watermarks):
+    """`Watermarks` that tell the checker which one a subscribe reply carries."""
 
     def __init__(self, hub: SimHub, checker: Checker, *args: Any) -> None:
         super().__init__(*args)
         self._hub, self._checker = hub, checker
-
-    def advance(self) -> int:
-        number = super().advance()
-        if (history := self._checker.verdicts.by_process.get(self._hub.name)) is not None:  # None while restoring
-            self._checker.verdicts.histories.setdefault(self._losses.incarnation, history)  # if it has seen a restore
-            history.on_watermark(number, waiting=any(state.pending for state in self._registry.by_name.values()))
-        return number
 
     def queue_subscribe_reply(
         self, request: SubscribeRequest, states: Sequence[TopicState], since: Any, listed: Listed
@@ -395,7 +380,39 @@ class RecordedWatermarks(Watermarks):
             and (one := self._checker.by_tag.get((spoke, name)))
         ):
             one.interrupted = True
-        self._checker.on_subscribe_reply(self._hub.host, spoke, name, self._losses.incarnation, self.number, peer)
+        reply = self._checker.verdicts.reply(self._losses.incarnation, self.number, self._tentative())
+        self._checker.on_subscribe_reply(spoke, name, reply, peer)
+
+    def _tentative(self) -> set[tuple[Key, int]]:
+        return set()
+
+
+class RecordedWatermarks(RecordedReplies):
+    """`Watermarks` that also tell the checker what each one covers."""
+
+    def advance(self) -> int:
+        number = super().advance()
+        if (history := self._checker.verdicts.by_process.get(self._hub.name)) is not None:  # None while restoring
+            self._checker.verdicts.histories.setdefault(self._losses.incarnation, history)  # if it has seen a restore
+            history.on_watermark(number, waiting=any(state.pending for state in self._registry.by_name.values()))
+        return number
+
+
+class RecordedSharedWatermarks(RecordedReplies, SharedWatermarks):
+    """`SharedWatermarks` that also tell the checker which events each one overtakes. The log says what it covers."""
+
+    def _issue(self, number: int) -> None:
+        super()._issue(number)
+        self._checker.verdicts.by_process[self._hub.name].overtaken.setdefault(number, set()).update(self._tentative())
+
+    def _tentative(self) -> set[tuple[Key, int]]:
+        return {
+            ((topic, publisher, epoch), seq)
+            for topic, state in self._registry.by_name.items()
+            if state.stored and state.ring.stored < state.ring.next_index
+            for (publisher, epoch, seq), index in state.ring.log.items()
+            if index >= state.ring.stored
+        }
 
 
 class RecordedCalls(CallTable):
@@ -448,7 +465,7 @@ class RecordedCalls(CallTable):
         return self._counted(super().on_undeliverable(*args, **more))
 
 
-def _restored(cluster: Cluster) -> Cluster:
+def restored(cluster: Cluster) -> Cluster:
     """Return a copy of the cluster state as a restarted hub would load it from its data directory."""
     restored = copy(cluster)
     restored._overrides, restored.others, restored._restored = (

@@ -1,7 +1,7 @@
 """A simulated application that reads with ``carrier="log"``, and saves its positions after each event."""
 
 from broker.spoke.log.subscription import LogSubscription, LogSubscriptions
-from tests.sim.spoke import run_now
+from tests.sim.loop import run_now
 from tests.sim.world import Failure
 
 __all__ = ["LogReader"]

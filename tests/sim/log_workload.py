@@ -9,8 +9,9 @@ from collections import deque
 from tests.sim.groups import GroupWorkload
 from tests.sim.log_checker import Consumer, LogChecker
 from tests.sim.log_reader import LogReader
+from tests.sim.loop import run_now
 from tests.sim.scenario import SubSpec
-from tests.sim.spoke import RETRY_DELAY, run_now
+from tests.sim.spoke import RETRY_DELAY
 from tests.sim.witnesses import WATCH_INTERVAL
 from tests.sim.world import Failure
 

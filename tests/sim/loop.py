@@ -4,7 +4,9 @@ import asyncio
 from contextlib import contextmanager
 from contextvars import copy_context
 
-__all__ = ["SimLoop"]
+from tests.sim.world import Failure, Timer
+
+__all__ = ["SimLoop", "run_now"]
 
 THREAD_SECONDS = (0.0, 0.001, 0.02)
 """The possible durations of a job in a thread."""
@@ -17,6 +19,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._process = process
         self._rng = process.world.rng("threads", process.name)
         self._tasks = {}
+        self._timers = {}
 
     @contextmanager
     def running(self):
@@ -31,7 +34,14 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self._process.now
 
     def call_later(self, delay, callback, *args, context=None):
-        return self._process.clock.call_later(delay, (context or copy_context()).run, callback, *args)
+        timer = Timer((context or copy_context()).run, (callback, *args))
+        self._timers[timer] = None
+        self._process.later(delay, lambda: self._fire(timer))
+        return timer
+
+    def _fire(self, timer):
+        del self._timers[timer]
+        timer()
 
     def call_at(self, when, callback, *args, context=None):
         # Rounding must not let a task wake just before its deadline, and then wait for no time again and again.
@@ -81,8 +91,26 @@ class SimLoop(asyncio.AbstractEventLoop):
             for task in self._tasks:
                 task.get_coro().close()
 
+    def unwind(self):
+        """After a run, cancel the tasks and let their clean-up finish, which `close` cannot do if that waits."""
+        with self.running():
+            for task in self._tasks:
+                task.remove_done_callback(self._on_done)
+                task.cancel()
+            while not all(task.done() for task in self._tasks):
+                self._fire(next(iter(self._timers)))
+
     def get_debug(self):
         return False
 
     def call_exception_handler(self, context):
         """Ignore asyncio's complaints about the tasks that `close` has ended."""
+
+
+def run_now(waiting):
+    """Run a coroutine that must not suspend, and return its result."""
+    try:
+        waiting.send(None)
+    except StopIteration as done:
+        return done.value
+    raise Failure("a coroutine suspended although it had nothing to wait for")

@@ -13,8 +13,8 @@ import orjson
 import pytest
 
 from broker.hub.gossip.forwarding import HeadTimers
-from broker.hub.gossip.messages import SwarmMessages
 from broker.hub.history import losses
+from broker.hub.store.shared_store import SharedStore
 from broker.hub.topics import watermarks
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -28,9 +28,10 @@ from broker.protocol.topics.cursor import AppendOutcome, RepairResult, RingSeque
 from broker.protocol.topics.publication import Publication, ResumeResult
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
+from broker.protocol.topics.shared_ring import SharedRing
 from broker.protocol.topics.tracker import Tracker
 
-__all__ = ["MUTATIONS", "RESUME_BUGS", "STORE_BUGS"]
+__all__ = ["CLUSTER_BUGS", "MUTATIONS", "RESUME_BUGS", "STORE_BUGS"]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -199,11 +200,6 @@ def swarm_heads_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Sequences, "on_swarm_head", lambda self, topic, publisher, epoch, seq, now: None)
 
 
-def events_relayed_by_another_hub_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    """Ignore the events that another hub relays, so that a hub never recovers what it missed while disconnected."""
-    patch.setattr(SwarmMessages, "relayed", lambda self, session, message, frame: None)
-
-
 STORE_BUGS = {
     "acknowledged before the commit": (Ring, "ack_limit", lambda _ring, source: source.newest),
     "repairs ignore the store": (Backlog, "_repair", LaggingSubscribers._repair),
@@ -211,6 +207,13 @@ STORE_BUGS = {
     "history that is not durable counts as known": (losses, "all_durable", lambda _rules, _pattern: True),
 }
 """Bugs in a hub with a store, as arguments for ``MonkeyPatch.setattr`` (test_disks.py)."""
+
+CLUSTER_BUGS = {
+    "acknowledged before the commit": (SharedRing, "ack_limit", lambda _ring, source: source.newest),
+    "a watermark covers tentative events": (SharedRing, "add_watermark", Ring.add_watermark),
+    "a hub never polls the log": (SharedStore, "_poll", lambda _store: None),
+}
+"""Bugs in a hub on a shared log, as arguments for ``MonkeyPatch.setattr`` (test_late_hubs.py)."""
 
 RESUME_BUGS = {
     "the hub does not look up where sequences continue": (watermarks.Watermarks, "compact_watermark", lambda *_: None),
@@ -246,7 +249,6 @@ MUTATIONS: dict[str, Patch] = {
         a_response_goes_to_the_wrong_call,
         no_heads_are_sent,
         swarm_heads_are_ignored,
-        events_relayed_by_another_hub_are_ignored,
     )
 }
 

@@ -15,8 +15,8 @@ from broker.protocol.codec import decode
 from broker.spoke.component import Component
 from tests.sim.device import Device
 from tests.sim.groups import GroupWorkload
+from tests.sim.loop import run_now
 from tests.sim.outbox_checker import OutboxChecker, Source
-from tests.sim.spoke import run_now
 from tests.sim.world import Failure
 
 __all__ = ["OutboxWorkload"]

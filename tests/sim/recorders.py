@@ -11,11 +11,12 @@ from typing import Any
 
 import orjson
 
-from broker.protocol.topics.cursor import AppendOutcome, ReadResult, RepairResult
+from broker.protocol.topics.cursor import AppendOutcome, ReadResult, RepairResult, RingSequence
 from broker.protocol.topics.patterns import Peer
 from broker.protocol.topics.publication import Publication, ResumeResult
 from broker.protocol.topics.ring import Ring
 from broker.protocol.topics.sequence import Sequences
+from broker.protocol.topics.shared_ring import SharedRing, Tentative
 from tests.sim.checker import Checker, Event, Key, SubscriptionRecord
 from tests.sim.world import Failure, World
 
@@ -31,10 +32,18 @@ def recorders(world: World, run_checker: Checker) -> dict[str, type[Any]]:
     class BoundRing(RecordedRing):
         checker, process = run_checker, staticmethod(lambda: world.current.name if world.current is not None else "")
 
+    class BoundSharedRing(RecordedSharedRing, BoundRing):
+        pass
+
     class BoundPublication(RecordedPublication):
         checker = run_checker
 
-    return {"Sequences": BoundSequences, "Ring": BoundRing, "Publication": BoundPublication}
+    return {
+        "Sequences": BoundSequences,
+        "Ring": BoundRing,
+        "SharedRing": BoundSharedRing,
+        "Publication": BoundPublication,
+    }
 
 
 class RecordedSequences(Sequences[Any]):
@@ -131,13 +140,11 @@ class RecordedPublication(Publication):
     """A `Publication` that reports published, acknowledged and evicted events to the checker."""
 
     checker: Checker
-    hub: Callable[[], str | None]
-    """Callback that names the hub to which the publisher is connected."""
 
     def publish(self, detail: Any, *args: Any, **extra_meta: Any) -> bytes:
         seq, frame = self.next_seq, super().publish(detail, *args, **extra_meta)
         self.checker.on_published((self.topic, self.publisher, self.epoch), seq, detail)
-        self.checker.order.on_published((self.topic, self.publisher, self.epoch), seq, self.hub())
+        self.checker.order.on_published((self.topic, self.publisher, self.epoch), seq)
         return frame
 
     def ack(self, seq: int) -> int:
@@ -146,14 +153,11 @@ class RecordedPublication(Publication):
         if settled:
             key = self.topic, self.publisher, self.epoch
             self.checker.on_acknowledged(key, self.acked, before)
-            self.checker.order.on_acknowledged(key, range(before + 1, self.acked + 1), self.hub())
+            self.checker.order.on_acknowledged(key, range(before + 1, self.acked + 1))
         return settled
 
     def resume(self, acked_seq: int) -> ResumeResult:
         found = super().resume(acked_seq)
-        key, first = (self.topic, self.publisher, self.epoch), max(acked_seq + 1, self.first)
-        self.checker.order.on_resent(key, range(first, self.acked + 1))
-        self.checker.order.on_retried(key, range(max(first, self.acked + 1), self.next_seq), self.hub())
         self.check()
         return found
 
@@ -233,3 +237,17 @@ class RecordedRing(Ring):
         if self.first_index < self.stored and (len(self) > max(1, events) or (self.bytes > size and len(self) > 1)):
             held = f"{len(self)} events, {self.bytes} B"
             raise Failure(f"the ring of {self.topic} holds {held}; its bounds are {events}, {size}")
+
+
+class RecordedSharedRing(RecordedRing, SharedRing):
+    """A `RecordedRing` whose tentative events can move."""
+
+    def take_tentative(self) -> list[Tentative]:
+        taken = super().take_tentative()
+        for sequence, seq, *_ in taken:
+            del self.log[sequence.publisher, sequence.epoch, seq]
+        return taken
+
+    def _put(self, sequence: RingSequence, seq: int, frame: bytes, arrival: int) -> None:
+        self.log[sequence.publisher, sequence.epoch, seq] = self.next_index
+        super()._put(sequence, seq, frame, arrival)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from tests.sim.network import NetworkProfile
 from tests.sim.runner import Run
-from tests.sim.scenario import Action, HubSpec, Scenario, SpokeSpec
+from tests.sim.scenario import NOTHING_STORED, Action, DiskSpec, HubSpec, Scenario, SpokeSpec
+
+STORES_NOTHING = DiskSpec(seconds=0.001, fails=0.0, retention=NOTHING_STORED)
 
 
 def play(

@@ -1,7 +1,6 @@
-"""Checks what a subscription gets after it resumes from saved positions at one hub with a persistent store.
+"""Checks what a subscription gets after it resumes from saved positions, at a hub with a store or at any on Redis.
 
-These checks hold whatever the verdict is: ``unknown`` excuses no skipped event that the store still has. They
-leave out a subscription that has moved to another hub, whose store does not know its watermark.
+These checks hold whatever the verdict is: ``unknown`` excuses no skipped event that the store still has.
 """
 
 from __future__ import annotations
@@ -28,16 +27,23 @@ class ResumeChecker:
         self._verdicts, self._rules = verdicts, rules
 
     def on_read(self, record: SubscriptionRecord, key: Key, seq: int) -> None:
-        """Check that no predecessor has read an event, unless the hub lost it in a crash and was sent it again."""
-        if _has_moved(record) or not any(seq in one.read.get(key, ()) for one in _predecessors(record)):
+        """Check that no predecessor has read an event, unless docs/reference/guarantees.md allows that: the hub lost it
+        in a crash and was sent it again, or the subscription had it before it was stored and then saved a watermark."""
+        earlier = _predecessors(record)
+        if not any(seq in one.read.get(key, ()) for one in earlier):
             return
-        if not any((key, seq) in history.accepted_twice for history in self._verdicts.histories.values()):
+        saved = [number for one in (record, *earlier) for _, number in _watermarks(one).values()]
+        if not any(
+            (key, seq) in events
+            for history in self._verdicts.histories.values()
+            for events in (history.accepted_twice, *(history.overtaken.get(number, ()) for number in saved))
+        ):
             raise Failure(f"{record.name}: {key[0]} {seq} of s{int(key[1], 16)} was read before the resume")
 
     def check_final(self, record: SubscriptionRecord) -> None:
         """Check that every due event of a topic that keeps all its events was read, and that no event which was read
         is reported as lost."""
-        if record.reply is None or _has_moved(record):
+        if record.reply is None:
             return
         history, earlier = self._verdicts.histories[record.reply.incarnation], _predecessors(record)
         first = earlier[-1] if earlier else record
@@ -73,8 +79,8 @@ def _claims_all_losses(record: SubscriptionRecord, key: Key) -> bool:
     return not record.sub.handshake.unknown_reason
 
 
-def _has_moved(record: SubscriptionRecord) -> bool:
-    return len(record.served_by.union(*(one.served_by for one in _predecessors(record)))) > 1
+def _watermarks(record: SubscriptionRecord) -> Mapping[str, tuple[str, int]]:
+    return record.since[WATERMARKS_KEY] if _has_watermark(record) else {}
 
 
 def _has_watermark(record: SubscriptionRecord) -> bool:

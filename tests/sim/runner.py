@@ -19,6 +19,7 @@ from broker.protocol.ticket import Ticket
 from broker.protocol.topics.sequence_table import SequenceTableLimits
 from tests.sim.call_checker import CallChecker
 from tests.sim.checker import Checker, Key, lost_numbers
+from tests.sim.cluster import ClusterHub, SimRedis
 from tests.sim.delivery_order import check_delivery_order
 from tests.sim.gossip import Gossip
 from tests.sim.groups import GroupWorkload
@@ -90,10 +91,9 @@ class Run:
         self.names = {node_id: name for name, node_id in self.node_ids.items()}
         self.hub_ids = {name: f"{0xB000 + int(name[1:]):064x}" for name in ("h1", "h2", "h3")}
         self.hubs: dict[str, SimHub] = {}
+        self.redis = SimRedis(self.world, self.net, scenario, self.checker) if scenario.has_cluster else None
         self.hub_specs = dict.fromkeys(self.hub_ids, scenario.hub_spec)
         """Each hub's config file, which a reload edits."""
-        self.stored_before: dict[str, list[tuple[Key, int]]] = {}
-        """For each hub process, the events that its predecessors have stored, in order."""
         self.copied_states: dict[str, HubState] = {}
         self.joining: set[str] = set()
         self.last_hub: dict[str, str] = {}
@@ -112,26 +112,34 @@ class Run:
         self.incarnations[name] = self.incarnations.get(name, 0) + 1
         return self.incarnations[name]
 
-    def _start_hub(self, name: str, cluster: dict[str, Any] | None = None) -> None:
+    def _start_hub(self, name: str, joins: SimHub | None = None) -> None:
+        if self.redis and not self.redis.is_reached_by(name):  # no hub can start without it
+            self.world.after(DIAL_TIMEOUT, lambda: self._start_hub(name, joins))
+            return
         incarnation = self._next_incarnation(name)
         scoped = self.scenario.scoped
         scopes = SCOPES if scoped else {}
         nodes = {self.node_ids[one.name]: one.scopes for one in self.scenario.spokes} if scoped else {}
-        hub = self.hubs[name] = SimHub(
+        arguments = (
             self.gossip,
             name if incarnation == 1 else f"{name}r{incarnation}",
             self.hub_ids[name],
             config(self.hub_specs[name], scopes, nodes),
             self.call_checker,
             self.hubs.get(name),
-            checker=self.checker,
-            sequence_limits=SequenceTableLimits(*self.scenario.hub_spec.sequence_limits),
-            dial=self._hub_dials,
-            cluster=cluster,
-            disk=self._new_disk(name),
         )
-        self.stored_before[hub.name] = list(hub.disk.ever) if hub.disk else []
-        self.checker.order.on_hub_started(name, set(self.stored_before[hub.name]))
+        options = {
+            "checker": self.checker,
+            "sequence_limits": SequenceTableLimits(*self.scenario.hub_spec.sequence_limits),
+        }
+        if self.redis:
+            ClusterHub(*arguments, **options, redis=self.redis, joins=joins, dial=self._hub_dials, on_built=self._add)
+        else:
+            self._add(SimHub(*arguments, **options, disk=self._new_disk(name)))
+
+    def _add(self, hub: SimHub) -> None:
+        self.hubs[hub.host] = hub
+        self.joining.discard(hub.host)
         if self.groups:
             self.groups.hub_started(hub)
 
@@ -187,7 +195,7 @@ class Run:
 
         self._dial(spoke, node_id, reached, spoke.on_dial_failed)
 
-    def _hub_dials(self, hub: SimHub, token: int, node_id: str) -> None:
+    def _hub_dials(self, hub: ClusterHub, token: int, node_id: str) -> None:
         def reached(other: SimHub) -> None:
             connection = self.net.open(hub, other)
             other.on_opened(connection, hub.node_id)
@@ -202,7 +210,7 @@ class Run:
             hub = next((hub for hub in self.hubs.values() if hub.node_id == node_id), None)
             if not who.alive:
                 return
-            if hub is None or not hub.alive or hub.frozen or who.frozen or not self.net.reach(who.host, hub.host):
+            if not (hub and hub.is_serving) or who.frozen or not self.net.reach(who.host, hub.host):
                 self.world.after(DIAL_TIMEOUT, lambda: who.when_awake(failed))
             else:
                 reached(hub)
@@ -328,13 +336,12 @@ class Run:
     def do_join(self, who: str, by: str) -> None:
         """Add the hub ``who`` to the cluster as soon as it can reach the hub ``by``."""
         hub = self.hubs[by]
-        if not hub.alive or hub.frozen or not self.net.reach(who, by):
-            self.joining.add(who)
+        self.joining.add(who)
+        if not hub.is_serving or not self.net.reach(who, by):
             self.world.after(DIAL_TIMEOUT, lambda: self.do_join(who, by))
             return
-        self.joining.discard(who)
         self.checker.count("hubs joined")
-        self._start_hub(who, hub.admit_hub(self._ticket(self.hub_ids[who])))
+        self._start_hub(who, hub)
 
     def _processes(self) -> list[SimHub | SimSpoke]:
         return [*self.hubs.values(), *self.spokes.values()]
@@ -369,17 +376,16 @@ class Run:
     def do_restart(self, who: str, down: float) -> None:
         """Restart a hub cleanly: subscribers get a final watermark, from which the next process continues."""
         hub = self.hubs.get(who)
-        if hub is None or not hub.alive or hub.frozen:
+        if hub is None or not hub.is_serving:
             return
         hub.broadcast_watermark()
 
-        def stop() -> None:
+        def on_stopped() -> None:
             self.call_checker.hub_ended_calls += len(hub.router.calls)
-            hub.stop()
             self.checker.count("hubs restarted")
             self.world.after(down, lambda: self._start_hub(who))
 
-        hub.later(SHUTDOWN_GRACE, stop)
+        hub.later(SHUTDOWN_GRACE, lambda: hub.stop(on_stopped))
 
     def do_reload(self, who: str, carrier: Any, uplink: float) -> None:
         """Change a hub's carrier and uplink. A hub that is down finds them at its start, and a frozen one later."""
@@ -473,8 +479,10 @@ class Run:
 
     def run(self) -> None:
         workload = self.groups.running() if self.groups else nullcontext()
-        with unlogged(), small_limits(self.scenario.hub_spec.age_limits), workload:
+        with unlogged(), small_limits(self.scenario.hub_spec.age_limits), workload, self.redis or nullcontext():
             self._start_hub("h1")
+            while not (self.hubs and self.hubs["h1"].is_ready):  # a hub on Redis first becomes the leader
+                self.world.run(self.world.now + 0.01)
             for spec in self.scenario.spokes:
                 self._start_spoke(spec)
             for action in self.scenario.actions:
@@ -553,7 +561,7 @@ class Run:
                 self.call_checker.on_caller_gone(spoke.name)
         self.checker.check_final(self)
         for hub in self.hubs.values():
-            hub.check_metrics(len(self.checker.accepted_by.get(hub.name, ())))
+            hub.check_metrics()
         self._check_hubs_agree()
         self._check_turns()
         check_delivery_order(self)
@@ -592,12 +600,9 @@ class Run:
                         )
 
     def _check_turns(self) -> None:
-        """Check that every hub process has kept the order of what was published in turn at one hub."""
-        if len(self.hubs) == 1:
-            return
-        for name, events in self.checker.accepted_by.items():
-            if turns := self.checker.order.check(name, [*self.stored_before[name], *events], self.gossip.heard_by):
-                self.checker.count(f"turns kept at {name.partition('r')[0]}", turns)
+        """Check that a cluster's log has the order of what was published in turn."""
+        if self.redis:
+            self.checker.count("turns kept", self.checker.order.check("the log", self.redis.history.log))
 
     def _check_hubs_agree(self) -> None:
         """Check that all hubs of the cluster know each sequence up to the same number, as received or as lost."""

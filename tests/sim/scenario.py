@@ -90,6 +90,7 @@ RARE_SEEDS = {
 }
 PINNED_SEEDS = {*LAST_VALUE_SEEDS, *RARE_SEEDS}
 """Seeds that were chosen for what happens in their runs, which sites and basic clients would change."""
+NOTHING_STORED = ((">", False),)
 TICKETS = (("h1",), ("h1", "h2"), ("h2", "h1"))
 
 
@@ -158,7 +159,7 @@ class Action:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskSpec:
-    """The behaviour of a hub's simulated disk. ``fails`` is the share of operations that fail."""
+    """The behaviour of a hub's disk, or of a cluster's Redis. ``fails`` is the share of operations that fail."""
 
     seconds: float
     """Half the maximum duration of a commit or a read."""
@@ -210,6 +211,11 @@ class Scenario:
     @property
     def items(self) -> int:
         return len(self.spokes) + len(self.actions)
+
+    @property
+    def has_cluster(self) -> bool:
+        """Whether further hubs join the first. All then store in one Redis, which the hubs' `DiskSpec` describes."""
+        return any(one.kind == "join" for one in self.actions)
 
     def numbered(self) -> Iterable[tuple[int, SpokeSpec | Action]]:
         return enumerate((*self.spokes, *self.actions))
@@ -367,8 +373,12 @@ def _with_second_hub(rng: random.Random, one: Scenario) -> Scenario:
             actions.append(Action(at, "crash", hub, args))
     return replace(
         one,
-        hub_spec=replace(one.hub_spec, carrier=rng.choice(carriers)),
         spokes=tuple(replace(it, ticket=rng.choice(TICKETS)) for it in one.spokes),
+        hub_spec=replace(
+            one.hub_spec,
+            carrier=rng.choice(carriers),
+            disk=DiskSpec(seconds=0.001, fails=0.0, retention=rng.choice(((), (), (("t.>", False),), NOTHING_STORED))),
+        ),
         actions=tuple(sorted(actions, key=lambda it: it.at)),
     )
 
@@ -675,7 +685,9 @@ def _with_late_hubs(rng: random.Random, one: Scenario) -> Scenario:
     if rng.random() < 0.5:  # the first hub stays up, so that no spoke moves and all events are published there
         actions = [it for it in actions if it.who != "h1"]
         if rng.random() < 0.3:
-            one = replace(one, hub_spec=replace(one.hub_spec, disk=None))
+            one = replace(
+                one, hub_spec=replace(one.hub_spec, disk=replace(one.hub_spec.disk, retention=NOTHING_STORED))
+            )
     return replace(one, actions=tuple(sorted(actions, key=lambda it: it.at)))
 
 

@@ -43,13 +43,13 @@ from tests.sim.calls import OPERATIONS, SimCallee, SimCaller
 from tests.sim.checker import Checker, Event, Key, SubscriptionRecord
 from tests.sim.endpoint import SimEndpoint, Stats
 from tests.sim.gossip import Gossip, open_batch
-from tests.sim.loop import SimLoop
+from tests.sim.loop import run_now
 from tests.sim.network import CALLS, TOPICS, SimConnection
 from tests.sim.recorders import RecordedPublication, RecordedSequences, recorders
 from tests.sim.scenario import SpokeSpec, SubSpec
 from tests.sim.world import Failure, Process
 
-__all__ = ["SimSpoke", "run_now"]
+__all__ = ["SimSpoke"]
 
 BACKOFF_FIRST, BACKOFF_MAX = 0.1, 5.0
 REFUSAL_CODES = (CloseCode.BANNED, CloseCode.NOT_ADMITTED)
@@ -130,8 +130,6 @@ class SimSpoke(Process):
         self._dial, self._known_at_hub, self._max_in_transit = dial, known_at_hub, max_in_transit
         self.endpoint = SimEndpoint(self, node_id, gossip, route=spec.route)
         self.link = SimLink(self, self.endpoint, SpokeOptions(gossip=spec.gossips and not spec.is_basic))
-        self.loop: SimLoop | None = None
-        """The event loop of a spoke that runs tasks, as an outbox does."""
         self.banned = False
         self.breaks = 0
         """Number of established hub connections that the spoke has lost."""
@@ -157,9 +155,7 @@ class SimSpoke(Process):
 
         def publication(topic: str, publisher: str, epoch: str, given: PublicationLimits) -> Any:
             limits = replace(given, unacked_events=self.spec.unacked, retained_events=self.spec.retained)
-            recorded = self._recorders["Publication"](topic, publisher, epoch, limits)
-            recorded.hub = lambda: link.connection and link.connection.hub.host
-            return recorded
+            return self._recorders["Publication"](topic, publisher, epoch, limits)
 
         self.publisher = Publisher(link, self.swarms, publication=publication)
         self.repairs = RepairResponder(link, self.swarms, self.publisher, open_batch=open_batch)
@@ -179,12 +175,6 @@ class SimSpoke(Process):
             **{type: self._bind_type(self.calls.receive, type) for type in RESPONSE_TYPES},
             **{type: self._bind_type(self.callee.receive, type) for type in REQUEST_TYPES},
         }
-
-    def run(self, action: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        if self.loop is None:
-            return super().run(action, *args, **more)
-        with self.loop.running():
-            return super().run(action, *args, **more)
 
     @staticmethod
     def _bind_type(receive: Callable[[str, Any], None], type: str) -> Callable[[Any], None]:
@@ -443,12 +433,3 @@ class SimSpoke(Process):
             cast(RecordedPublication, outbox.publication).check()
         self.calls.check()
         self.callee.check()
-
-
-def run_now(waiting: Any) -> Any:
-    """Run a coroutine that must not suspend, and return its result."""
-    try:
-        waiting.send(None)
-    except StopIteration as done:
-        return done.value
-    raise Failure("a coroutine suspended although it had nothing to wait for")

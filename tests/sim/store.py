@@ -11,25 +11,61 @@ from broker.hub.store.early import EARLY_RECORDS
 from broker.hub.store.memory import MemoryStore
 from broker.hub.store.topic_store import OpenedStore
 
-__all__ = ["Disk", "RestorableDisk"]
+__all__ = ["Disk", "RestorableDisk", "Worker"]
+
+
+class Worker:
+    """The store worker of one process, whose jobs take the time of a `DiskSpec`. The share ``fails`` of them fail."""
+
+    def __init__(self, process, seconds, fails, rng):
+        self._process, self._seconds, self._fails, self._rng = process, seconds, fails, rng
+        self._free_at = 0.0
+        self._running = 0
+        self._waiting, self._results, self._steps = [], [], []
+
+    def let_next_overtake(self):
+        """Run the next job in the middle of the running one, as `ThreadWorker` can."""
+        if self._running and self._waiting:
+            self._waiting.pop(0)()
+
+    def submit(self, job, then):
+        rng, process = self._rng, self._process
+        fails = rng.random() < self._fails
+        runs = not fails or rng.random() < 0.5
+        done = max(self._free_at, process.now) + rng.uniform(0.1, 1.0) * self._seconds
+        self._free_at = done + rng.uniform(0.1, 1.0) * self._seconds
+        waiting, results, steps = self._waiting, self._results, self._steps
+
+        def run():
+            self._running += 1
+            try:
+                outcome = job() if runs else None
+            except StoreError as error:
+                outcome = error
+            self._running -= 1
+            results.append(lambda: then(StoreError("simulated") if fails else outcome))
+
+        waiting.append(run)
+        steps += [lambda: run in waiting and waiting.pop(0)(), lambda: results.pop(0)()]
+        for at in (done, self._free_at):  # the shared list keeps the order when a frozen process wakes
+            process.later(at - process.now, lambda: steps.pop(0)())
 
 
 class Disk(MemoryStore):
-    """Acts as both store engine and store worker, with the delays and failure rate of a `DiskSpec`."""
+    """A store engine with the delays and failure rate of a `DiskSpec`."""
 
     def __init__(self, spec, rng, checker):
         super().__init__(persistent=True)
         self._spec, self._rng, self._checker = spec, rng, checker
-        self._running = self._read_steps = 0
+        self._read_steps = 0
         self.ever = {}
         """The ``(key, seq)`` of every event that was ever committed, in order within each topic."""
         self.on_commit = None
         """Called after each write, with the rows that are new."""
 
     def opened_by(self, process):
-        self._process, self._free_at = process, 0.0
-        self._waiting, self._results, self._steps = [], [], []
-        return OpenedStore(self, self, self.load())
+        self._worker = Worker(process, self._spec.seconds, self._spec.fails, self._rng)
+        return OpenedStore(self, self._worker, self.load())
 
     def firsts(self):
         """Return the index from which each topic is retained."""
@@ -71,29 +107,9 @@ class Disk(MemoryStore):
         return super().rows_from(topics, offset)
 
     def _give_way(self):
-        """At every third step of the reads, let the next job overtake the running one, as `ThreadWorker` can."""
         self._read_steps += 1
-        if self._read_steps % 3 == 0 and self._running and self._waiting:
-            self._waiting.pop(0)()
-
-    def submit(self, job, then):
-        rng, process = self._rng, self._process
-        fails = rng.random() < self._spec.fails
-        runs = not fails or rng.random() < 0.5
-        done = max(self._free_at, process.now) + rng.uniform(0.1, 1.0) * self._spec.seconds
-        self._free_at = done + rng.uniform(0.1, 1.0) * self._spec.seconds
-        waiting, results, steps = self._waiting, self._results, self._steps
-
-        def run():
-            self._running += 1
-            outcome = job() if runs else None
-            self._running -= 1
-            results.append(lambda: then(StoreError("simulated") if fails else outcome))
-
-        waiting.append(run)
-        steps += [lambda: run in waiting and waiting.pop(0)(), lambda: results.pop(0)()]
-        for at in (done, self._free_at):  # the shared list keeps the order when a frozen process wakes
-            process.later(at - process.now, lambda: steps.pop(0)())
+        if self._read_steps % 3 == 0:
+            self._worker.let_next_overtake()
 
 
 class RestorableDisk(Disk):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.network import NetworkProfile
-from tests.sim.regression_rig import play
+from tests.sim.regression_rig import STORES_NOTHING, play
 from tests.sim.runner import run
 from tests.sim.scenario import Action, HubSpec, SpokeSpec, SubSpec
 
@@ -73,7 +73,7 @@ def test_events_acknowledged_by_another_hub_are_still_due_to_subscribers() -> No
             Action(7.048, "crash", "h1", (20.0, 0.1, False)),
         ],
         NetworkProfile(latency=0.002, jitter=0.01, capacity=500, gossip_copies=0.1),
-        HubSpec(carrier="auto", uplink=500.0, gossips=True),
+        HubSpec(carrier="auto", uplink=500.0, gossips=True, disk=STORES_NOTHING),
     )
     assert [verdict.start for verdict in result.spokes["s4"].subs[0].verdicts] == [1]
 
@@ -116,7 +116,7 @@ def test_events_acknowledged_by_a_dead_hub_are_still_due_to_subscribers() -> Non
             Action(4.506, "publish", "s1", ("t.a", 1, 0)),
         ],
         NetworkProfile(latency=0.002, jitter=0.01, loss=0.02, capacity=5, burst=1, gossip_loss=0.3, message_bytes=300),
-        HubSpec(events=3, max_block=0.0, carrier="stream", uplink=5_000.0, gossips=True),
+        HubSpec(events=3, max_block=0.0, carrier="stream", uplink=5_000.0, gossips=True, disk=STORES_NOTHING),
     )
     assert {verdict.start for verdict in result.spokes["s4"].subs[0].verdicts} == {1}
 
@@ -142,7 +142,7 @@ def test_a_swarm_of_hubs_is_restored_when_the_other_hub_returns() -> None:
             Action(6.974, "publish", "s1", ("t.a", 1, 400)),
         ],
         NetworkProfile(latency=0.0003, jitter=0.1, loss=0.3, capacity=1, burst=64, message_bytes=300),
-        HubSpec(carrier="stream", uplink=5_000.0, gossips=True),
+        HubSpec(carrier="stream", uplink=5_000.0, gossips=True, disk=STORES_NOTHING),
     )
 
 

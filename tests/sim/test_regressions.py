@@ -9,7 +9,7 @@ import pytest
 
 from broker.protocol.topics.sequence import SequenceLimits, Sequences
 from tests.sim.network import NetworkProfile
-from tests.sim.regression_rig import play
+from tests.sim.regression_rig import STORES_NOTHING, play
 from tests.sim.scenario import Action, DiskSpec, HubSpec, SpokeSpec, SubSpec
 
 
@@ -169,7 +169,7 @@ def test_events_held_behind_a_gap_at_the_hub_are_served_as_repairs() -> None:
             Action(1.260, "crash", "h1", (2.0, 12.0, False)),
         ],
         NetworkProfile(latency=0.05, jitter=0.01, capacity=50, burst=1, gossip_loss=0.3, message_bytes=300),
-        HubSpec(events=10, carrier="gossip", uplink=5_000.0, gossips=True),
+        HubSpec(events=10, carrier="gossip", uplink=5_000.0, gossips=True, disk=STORES_NOTHING),
     )
 
 
@@ -221,7 +221,7 @@ def test_events_behind_a_gap_are_served_even_if_the_request_includes_the_gap() -
             Action(4.3, "crash", "h1", (0.1, 0.0, True)),
         ],
         NetworkProfile(latency=0.05, loss=0.02, capacity=5, burst=1, gossip_loss=0.3, message_bytes=300),
-        HubSpec(gossips=True),
+        HubSpec(gossips=True, disk=STORES_NOTHING),
     )
 
 
@@ -244,7 +244,7 @@ def test_events_that_the_hub_gave_up_are_reported_lost_on_request() -> None:
             Action(16.1, "subscribe", "s4", (SubSpec(patterns=("t.a", "u"), since="start", bound=2, sequences=1),)),
         ],
         NetworkProfile(capacity=1),
-        HubSpec(bytes=600, carrier="gossip", gossips=True),
+        HubSpec(bytes=600, carrier="gossip", gossips=True, disk=STORES_NOTHING),
     )
     assert result.spokes["s4"].subs[0].verdict.startswith("lost")
 

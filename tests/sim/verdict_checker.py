@@ -3,11 +3,13 @@
 It logs the events that each hub accepted, in order, and how much of that log each watermark covers. A subscription that
 has received a watermark and reports ``complete`` must have every event that was due up to it. A hub that restarts
 cleanly continues its watermarks and its log. A hub that is killed without a disk gets a new incarnation id, and its
-subscriptions must report an unknown history. The verdicts of single sequences are checked in checker.py.
+subscriptions must report an unknown history. The hubs of a cluster have one log, that of their Redis. The verdicts of
+single sequences are checked in checker.py.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Container, Mapping
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
@@ -18,7 +20,7 @@ from tests.sim.world import Failure, World
 if TYPE_CHECKING:
     from tests.sim.checker import Key, SubscriptionRecord
 
-__all__ = ["HubHistory", "SubscribeReply", "VerdictChecker"]
+__all__ = ["HubHistory", "LogHistory", "SubscribeReply", "VerdictChecker"]
 
 
 class SentBounds(NamedTuple):
@@ -36,6 +38,8 @@ class SubscribeReply(NamedTuple):
     at: float
     known: int
     """Index of the first log entry that the replying hub process accepted itself."""
+    tentative: Container[tuple[Key, int]]
+    """The events that a hub on a shared log had accepted, and that were not committed yet."""
 
 
 class HubHistory:
@@ -47,6 +51,8 @@ class HubHistory:
         self.watermarks: dict[int, SentBounds] = {}
         self.accepted_twice: set[tuple[Key, int]] = set()
         """Events that the hub accepted a second time, because it had forgotten them."""
+        self.overtaken: dict[int, set[tuple[Key, int]]] = {}
+        """By watermark, the events that a hub on a shared log had accepted before it, and that lie after it."""
         self.unstored: set[int] = set()
         """Indexes of the log entries that a crash lost before they were stored, and thus before they were
         acknowledged."""
@@ -71,6 +77,28 @@ class HubHistory:
         found = self.watermarks[number] = SentBounds(self._sent, len(self.log))
         return found
 
+    def covered_by(self, watermark: int) -> SentBounds:
+        return self.watermarks[watermark]
+
+
+class LogHistory(HubHistory):
+    """The history that all hubs on one Redis have: its events as they were committed. A watermark is a version."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._versions: list[int] = []
+        """For each entry, the log's version before its commit."""
+
+    def on_accepted(self, key: Key, seq: int) -> None:
+        """Do nothing: an event enters this history when it is committed."""
+
+    def on_committed(self, key: Key, seq: int, version: int) -> None:
+        super().on_accepted(key, seq)
+        self._versions += [version] * (len(self.log) - len(self._versions))
+
+    def covered_by(self, watermark: int) -> SentBounds:
+        return SentBounds(count := bisect_left(self._versions, watermark), count)
+
 
 class VerdictChecker:
     """Derives from the hubs' histories which events are due to a subscription, and checks its overall verdict."""
@@ -93,9 +121,9 @@ class VerdictChecker:
         found = self.by_process[hub] = self.histories.setdefault(incarnation, HubHistory())
         found.known = len(found.log)
 
-    def reply(self, incarnation: str, number: int) -> SubscribeReply:
+    def reply(self, incarnation: str, number: int, tentative: Container[tuple[Key, int]]) -> SubscribeReply:
         found = self.histories[incarnation]
-        return SubscribeReply(incarnation, found.watermarks[number], self.world.now, found.known)
+        return SubscribeReply(incarnation, found.covered_by(number), self.world.now, found.known, tentative)
 
     # -- what is due
 
@@ -117,8 +145,9 @@ class VerdictChecker:
             return all(other[0] != key[0] for other, _ in history.log[at + 1 : record.reply.sent.max])
         if self.predates_by_ban(record, key, seq):
             return False
+        is_early = (key, seq) in record.reply.tentative
         # Also compare times: a hub that was killed since may have accepted the event before the subscription started.
-        return at >= record.reply.sent.max and self._accepted[key][seq] >= record.reply.at
+        return at >= record.reply.sent.max and self._accepted[key][seq] >= record.reply.at and not is_early
 
     def predates_by_ban(self, record: SubscriptionRecord, key: Key, seq: int) -> bool:
         """Return whether an event was published, and its publisher banned, before a subscription to new events.
@@ -137,7 +166,7 @@ class VerdictChecker:
         """
         marks = record.since.get(WATERMARKS_KEY, {}) if isinstance(record.since, Mapping) else {}
         return max(
-            (history.watermarks[number].min for name, number in marks.values() if self.histories.get(name) is history),
+            (history.covered_by(number).min for name, number in marks.values() if self.histories.get(name) is history),
             default=0,
         )
 
@@ -168,7 +197,7 @@ class VerdictChecker:
         history = self.histories[record.reply.incarnation]
         watermarks = record.sub.handshake.watermarks.values()
         known = max((number for name, number in watermarks if name == record.reply.incarnation), default=0)
-        sent = len(history.log) if end else history.watermarks[known].min if known else 0
+        sent = len(history.log) if end else history.covered_by(known).min if known else 0
         if sent <= record.checked_up_to or not (status := record.sub.verdict).startswith(("complete", "repaired")):
             return
         for at in range(record.checked_up_to, sent):

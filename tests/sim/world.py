@@ -65,6 +65,8 @@ class Process:
         self.frozen_until = 0.0
         self.rng = world.rng("process", name)
         self.clock = Clock(self)
+        self.loop: Any = None
+        """The `SimLoop` of a process that runs tasks."""
 
     @property
     def now(self) -> float:
@@ -80,7 +82,10 @@ class Process:
         world = self.world
         before, world.current = world.current, self
         try:
-            return action(*args, **more)
+            if self.loop is None:
+                return action(*args, **more)
+            with self.loop.running():
+                return action(*args, **more)
         finally:
             world.current = before
 
@@ -109,6 +114,9 @@ class Clock:
 
     def time(self) -> float:
         return 1.7e9 + self._process.now
+
+    def suspended(self) -> float:
+        return 0.0
 
     def call_later(self, delay: float, action: Callable[..., object], /, *args: Any) -> Timer:
         timer = Timer(action, args)
