@@ -149,6 +149,13 @@ def _refuse_fixed_ports() -> Generator[None]:
 
 
 @pytest.fixture(autouse=True)
+def _forget_redis_in_memory() -> Generator[None]:
+    yield
+    if rig := sys.modules.get("tests.redis.in_memory_rig"):
+        rig.end_test()
+
+
+@pytest.fixture(autouse=True)
 def _restore_logging() -> Generator[None]:
     """Undo the logging that a command sets up when it runs in this process, or later tests would see its records."""
     levels = {logger: logger.level for logger in map(logging.getLogger, ("", "asyncio", "broker"))}

@@ -16,7 +16,8 @@ from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.browser.rig import HTML, console, go, press, rows, shows
 from tests.cli.processes import COMMAND, environment
-from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.rig import invite_ticket, keep_stopped_hubs
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import MetricValues, a_hub, a_peer, serving, spokes, until
 
 pytestmark = IN_A_BROWSER
@@ -249,10 +250,11 @@ async def test_changing_the_page_while_the_hub_is_unreachable_logs_no_error(page
     await shows(page, "The data shown is out of date")
 
 
-async def test_a_cluster_shows_the_spokes_of_other_hubs_and_names_a_hub_that_is_down(page, tmp_path):
-    async with console(page, data=tmp_path / "east", name="east") as east:
+async def test_a_cluster_shows_the_spokes_of_other_hubs_and_names_a_hub_that_is_down(page, tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
+    async with console(page, **on_redis(tmp_path / "east"), name="east") as east:
         invite = invite_ticket(east, "realm").encode()
-        async with a_hub(data=tmp_path / "west", name="west", join=invite) as west, a_peer(west.ticket):
+        async with a_hub(**on_redis(tmp_path / "west"), name="west", join=invite) as west, a_peer(west.ticket):
             await go(page, "spokes")
             await shows(page, "raw at west")
         await shows(page, "This list lacks the hubs that did not answer: west (unreachable).")

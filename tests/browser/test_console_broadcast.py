@@ -20,8 +20,9 @@ from scripts.console_fleet import broadcast, emulated_hub, start_devices, wait_f
 from tests.browser.crowd import CROWDED, crowd
 from tests.browser.pages import IN_A_BROWSER, run
 from tests.browser.rig import HTML, console, go, rows, shows
-from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.rig import invite_ticket, keep_stopped_hubs
 from tests.hub.reports.rig import TOPIC, devices, reaches  # noqa: F401 - devices is a fixture
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, spokes, until
 
 pytestmark = IN_A_BROWSER
@@ -162,8 +163,8 @@ async def test_the_drawing_follows_the_troubled_topic_until_another_is_chosen(pa
 
 async def test_the_first_page_names_the_missing_devices_of_all_hubs_newest_first(page, tmp_path, devices):  # noqa: F811
     async with (
-        console(page, data=tmp_path / "east") as east,
-        a_hub(data=tmp_path / "west", join=invite_ticket(east, "realm").encode()) as west,
+        console(page, **on_redis(tmp_path / "east")) as east,
+        a_hub(**on_redis(tmp_path / "west"), join=invite_ticket(east, "realm").encode()) as west,
         spokes(east.ticket, "author") as (author,),
     ):
         await devices.start(east, "stays", "early")
@@ -183,10 +184,14 @@ async def test_the_first_page_names_the_missing_devices_of_all_hubs_newest_first
         await devices.stop()
 
 
-async def test_a_cluster_shows_every_hub_and_marks_one_that_does_not_answer(page, tmp_path):
-    async with console(page, data=tmp_path / "east", name="east") as east, subscribers(east, "t", "a", "b") as (a, _):
+async def test_a_cluster_shows_every_hub_and_marks_one_that_does_not_answer(page, tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
+    async with (
+        console(page, **on_redis(tmp_path / "east"), name="east") as east,
+        subscribers(east, "t", "a", "b") as (a, _),
+    ):
         invite = invite_ticket(east, "realm").encode()
-        async with a_hub(data=tmp_path / "west", name="west", join=invite) as west, subscribers(west, "t", "c"):
+        async with a_hub(**on_redis(tmp_path / "west"), name="west", join=invite) as west, subscribers(west, "t", "c"):
             await go(page, "spokes")
             await expect(mark(page, "c")).to_contain_text("from west")
             await a.publish("t", 1)

@@ -7,7 +7,8 @@ from playwright.async_api import expect
 from broker import Spoke
 from tests.browser.pages import IN_A_BROWSER
 from tests.browser.rig import HTML, ID, console, go, press, rows, shows
-from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.rig import invite_ticket, keep_stopped_hubs
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import a_hub, a_peer, spokes, take, until
 
 pytestmark = IN_A_BROWSER
@@ -50,9 +51,10 @@ async def test_a_topic_shows_its_stored_events_page_by_page_and_new_ones(page, t
         assert await page.locator("i, img[src=x]").count() == 0
 
 
-async def test_an_event_shows_who_has_it_and_which_hub_did_not_answer(page, tmp_path):
+async def test_an_event_shows_who_has_it_and_which_hub_did_not_answer(page, tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     async with (
-        console(page, data=tmp_path / "east", name="east") as east,
+        console(page, **on_redis(tmp_path / "east"), name="east") as east,
         spokes(east.ticket, "operator", HTML) as (operator, device),
         device.subscribe("config") as configs,
     ):
@@ -73,7 +75,7 @@ async def test_an_event_shows_who_has_it_and_which_hub_did_not_answer(page, tmp_
         await expect(rows(page, "Receipts")).to_have_text(
             [re.compile("^gone.*offline"), re.compile(f"^{re.escape(HTML)}.*received")]
         )
-        async with a_hub(data=tmp_path / "west", name="west", join=invite_ticket(east, "realm").encode()):
+        async with a_hub(**on_redis(tmp_path / "west"), name="west", join=invite_ticket(east, "realm").encode()):
             await until(lambda: east.router.sessions.hubs())
         await press(page, "Ask again")
         await shows(page, "This list lacks the hubs that did not answer: west (unreachable).")

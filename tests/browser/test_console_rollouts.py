@@ -23,6 +23,7 @@ from tests.browser.pages import IN_A_BROWSER
 from tests.browser.rig import HTML, console, go, press, rows, shows
 from tests.hub.access.rig import administer, enrol, identity
 from tests.hub.cluster.rig import invite_ticket
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, spokes
 
 pytestmark = IN_A_BROWSER
@@ -64,8 +65,8 @@ async def lists(page, table, *patterns):
 
 async def test_each_device_of_a_cluster_has_its_step_version_and_error(page, browser, tmp_path):
     async with (
-        console(page, data=tmp_path / "east") as east,
-        a_hub(data=tmp_path / "west", join=invite_ticket(east, "realm").encode()) as west,
+        console(page, **on_redis(tmp_path / "east")) as east,
+        a_hub(**on_redis(tmp_path / "west"), join=invite_ticket(east, "realm").encode()) as west,
         kiosk(east, tmp_path, "lima"),
         kiosk(west, tmp_path, "oslo", fail),
         kiosk(east, tmp_path, "pune", lambda: sys.exit(75)),

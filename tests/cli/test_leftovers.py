@@ -19,7 +19,7 @@ from tests.cli.processes import broker, environment
 from tests.cli.rig import on_terminal
 from tests.hub.access.leftovers_rig import EXPECTED, at, last_value, leave_some, publish
 from tests.hub.access.rig import identity
-from tests.hub.cluster.rig import cluster
+from tests.hub.cluster.rig import WITHOUT_REDIS, cluster
 from tests.rig import TIMEOUT, a_hub, take
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
@@ -92,7 +92,7 @@ async def test_what_is_not_stored_is_replaced_since_a_purge_would_leave_it(tmp_p
 
 async def test_joined_hubs_get_a_command_each_and_a_missing_one_a_warning(tmp_path):
     key = tmp_path / "hub0" / "admin.key"
-    async with cluster(tmp_path) as (one, two):
+    async with cluster(tmp_path, WITHOUT_REDIS, WITHOUT_REDIS) as (one, two):
         await publish(two, BAD, "config")
         async with at(one) as reader, reader.subscribe("config", since="last") as events:
             await take(events, 1)

@@ -8,6 +8,7 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect, keys
 from tests.hub.cluster.rig import cluster_invite
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub
 
 pytestmark = pytest.mark.slow
@@ -30,8 +31,8 @@ async def test_only_a_look_is_left_out(start, tmp_path):
         await asyncio.to_thread(command.end, *([] if 1 in flags else [signal.SIGTERM]))
 
     async with (
-        a_hub(admission={"admins": admins}) as hub,
-        a_hub(join=cluster_invite(hub)) as far,
+        a_hub(**on_redis(), admission={"admins": admins}) as hub,
+        a_hub(**on_redis(), join=cluster_invite(hub)) as far,
         connect(hub.ticket) as spoke,
         connect(far.ticket) as far_spoke,
     ):

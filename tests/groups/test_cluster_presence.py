@@ -8,13 +8,14 @@ from broker import _gossip_ext as ext
 from broker import connect
 from tests.groups.rig import crashing_peer, device, online_in_store, presence, stored, watching
 from tests.hub.cluster.rig import cluster_invite, two_hubs
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import a_hub, a_peer, details, take, until
 
 
 @pytest.mark.slow
 async def test_a_hub_that_joins_or_restarts_shows_the_spokes_of_another(tmp_path):
-    async with a_hub(data=tmp_path / "one") as one, AsyncExitStack() as stack:
-        config = {"data": tmp_path / "two", "join": cluster_invite(one)}
+    async with a_hub(**on_redis(tmp_path / "one")) as one, AsyncExitStack() as stack:
+        config = {**on_redis(tmp_path / "two"), "join": cluster_invite(one)}
         for name in ("door", "window"):
             node_id = await stack.enter_async_context(device(one, name, after=600))
             async with (
@@ -28,19 +29,19 @@ async def test_a_hub_that_joins_or_restarts_shows_the_spokes_of_another(tmp_path
 @pytest.mark.slow
 async def test_another_hub_publishes_the_will_of_a_spoke_that_died_with_its_hub(tmp_path, monkeypatch):
     monkeypatch.setattr("broker.hub.groups.presence.RECONNECT_TIME", 0.3)
-    async with a_hub(data=tmp_path / "one") as one, watching(one) as events, AsyncExitStack() as stack:
-        async with a_hub(data=tmp_path / "two", join=cluster_invite(one)) as two:
+    async with a_hub(**on_redis(tmp_path / "one")) as one, watching(one) as events, AsyncExitStack() as stack:
+        async with a_hub(**on_redis(tmp_path / "two"), join=cluster_invite(one)) as two:
             peer = await stack.enter_async_context(crashing_peer(two))
             assert (await take(events, 1))[0].detail["online"]
-        will, offline = await take(events, 2)
+        offline, will = sorted(await take(events, 2), key=lambda event: event.type)
         assert (will.detail, will.meta["will"], offline.detail["online"]) == ("gone", peer.endpoint.node_id, False)
 
 
 @pytest.mark.slow
 async def test_a_goodbye_cancels_the_will_at_a_hub_that_was_down(tmp_path):
     secret = ext.generate_secret()
-    async with a_hub(data=tmp_path / "one") as one, watching(one) as events, AsyncExitStack() as stack:
-        config = {"data": tmp_path / "two", "join": cluster_invite(one)}
+    async with a_hub(**on_redis(tmp_path / "one")) as one, watching(one) as events, AsyncExitStack() as stack:
+        config = {**on_redis(tmp_path / "two"), "join": cluster_invite(one)}
         async with a_hub(**config) as two:
             await stack.enter_async_context(crashing_peer(two, secret=secret))
             assert (await take(events, 1))[0].detail["online"]

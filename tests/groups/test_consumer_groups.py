@@ -13,7 +13,7 @@ from broker.hub.store import StoreError
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.wire import CloseCode
 from tests.groups.rig import handle, idle, publish, row, stage, working
-from tests.hub.cluster.rig import cluster_invite, two_hubs
+from tests.hub.cluster.rig import cluster_invite
 from tests.rig import FAST, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
 
 
@@ -399,7 +399,7 @@ async def test_reports_about_undispatched_events_change_nothing():
 
 
 async def test_groups_and_a_second_hub_exclude_each_other_without_redis(tmp_path):
-    async with two_hubs(tmp_path) as (one, _), connect(one.ticket) as spoke:
+    async with a_hub() as one, a_hub(join=cluster_invite(one)), connect(one.ticket) as spoke:
         with pytest.raises(TopicError, match="Redis"):
             await handle(spoke, 0)
     async with stage(data=tmp_path / "named") as (hub, admin):

@@ -109,8 +109,8 @@ async def test_a_hub_that_was_cut_off_asks_the_others_before_it_publishes_a_will
             router.closed(conn, None, "idle timeout", False)
             router.endpoint.close_connection(conn, 0, "")
         await until(lambda: not online_in_store(one))
-        expected = [True] if has_moved else [True, "gone", False]
-        taken = details(await take(events, len(expected)))
+        expected = [True] if has_moved else [True, False, "gone"]
+        taken = details(sorted(await take(events, len(expected)), key=lambda event: event.type))
         assert [one["online"] if isinstance(one, dict) else one for one in taken] == expected
         assert not events.queued
 

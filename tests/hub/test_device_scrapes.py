@@ -34,6 +34,7 @@ from tests.hub.scrape_rig import (
     until_listed,
     until_status,
 )
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, MetricValues, a_hub, serving, until
 
 HURRIED = {routes.TIMEOUT_HEADER: "0.1"}
@@ -165,11 +166,11 @@ async def test_the_targets_are_limited_and_those_without_a_key_expire(monkeypatc
 
 
 @pytest.mark.slow
-async def test_hubs_without_redis_share_their_targets():
-    async with a_hub(**CONFIG) as first:
+async def test_the_hubs_of_a_cluster_share_their_targets():
+    async with a_hub(**on_redis(), **CONFIG) as first:
         async with device(first.ticket, "early"):
             pass
-        async with a_hub(**CONFIG, join=invite_ticket(first, "realm").encode()) as second:
+        async with a_hub(**on_redis(), **CONFIG, join=invite_ticket(first, "realm").encode()) as second:
             await until_listed(second, id_of("early"))
             await administer(first, "forget", node_id=id_of("early"))
             assert await listed(second) == []

@@ -19,6 +19,7 @@ from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
 from tests.hub.http_rig import CONFIG, NODE_ID, STRANGER, TOKEN, post, status, subscribed
 from tests.ports import free_port
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FULL_BY_DEFAULT, MetricValues, a_hub, details, serving, spokes, take, until
 
 FULL_AFTER_ONE = {"retention": {"jobs": {"until_acked": True, "events": 1}}}
@@ -170,7 +171,11 @@ async def test_calls_and_their_errors():
 
 @pytest.mark.slow
 async def test_receipts_cover_a_cluster_and_name_who_is_missing():
-    async with a_hub(**CONFIG) as hub, a_hub(join=invite_ticket(hub, "realm").encode()) as other, subscribed(hub):
+    async with (
+        a_hub(**on_redis(), **CONFIG) as hub,
+        a_hub(**on_redis(), join=invite_ticket(hub, "realm").encode()) as other,
+        subscribed(hub),
+    ):
         async with subscribed(other, "far"):
             _, answer = await post(hub, "publish/t.a?receipts=20")
             assert answer["receipts"].items() >= {"complete": True, "received": 2, "missing": []}.items()
@@ -324,7 +329,7 @@ async def test_a_joining_hub_says_try_again_until_it_knows_the_clusters_tokens(m
             early.append(await status(address, "publish/t.a"))
         await start_task(hub, *args)
 
-    async with a_hub() as first, connect(invite_ticket(first).encode(), secret=keys.secret_of(TOKEN)):
+    async with a_hub(**on_redis()) as first, connect(invite_ticket(first).encode(), secret=keys.secret_of(TOKEN)):
         monkeypatch.setattr(Hub, "_start_task", request_first)
-        async with a_hub(join=invite_ticket(first, "realm").encode(), http=address):
+        async with a_hub(**on_redis(), join=invite_ticket(first, "realm").encode(), http=address):
             assert (set(early), await status(address, "publish/t.a")) == ({503}, 200)

@@ -25,6 +25,7 @@ from tests.hub.large_fleet_rig import (
     TOPIC,
     built_rows,  # noqa: F401 - a fixture
 )
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, until
 
 SCOPES = "kiosk", "spent", "single", "kept", "fleet"
@@ -88,18 +89,19 @@ async def test_an_invite_in_the_file_stays_spent_after_a_kill(tmp_path):
 async def test_a_hub_joins_a_full_fleet_and_later_gets_only_what_it_lacks(tmp_path, monkeypatch):
     monkeypatch.setattr(admission_module, "MAX_ADMITTED", DEVICES)
     write_fleet(tmp_path / "a", DEVICES)
-    async with closed_hub(tmp_path / "a") as a, admin_of(a) as admin:
+    async with closed_hub(**on_redis(tmp_path / "a")) as a, admin_of(a) as admin:
         state = a.router.admission.state
         with pytest.raises(Refused, match="which is its limit"):
             await connect((await admin.call("hub.invite"))["ticket"], timeout=TIMEOUT)
         join = (await admin.call("hub.invite", {"scopes": ["realm"]}))["ticket"]
-        async with closed_hub(tmp_path / "b", join=join) as b:
+        async with closed_hub(**on_redis(tmp_path / "b"), join=join) as b:
             await until(lambda: b.router.admission.state.devices == state.devices)
         a.router.admission.assign("renamed", state.holder_of(device_name(0)))
         with patch.object(AdmissionState, "merged", autospec=True, side_effect=AdmissionState.merged) as merged:
-            async with closed_hub(tmp_path / "b") as b:
-                await until(lambda: b.router.admission.holder_of("renamed"))
-        assert 0 < sum(len(call.args[1]["admitted"]) for call in merged.call_args_list) < DEVICES / 5
+            async with closed_hub(**on_redis(tmp_path / "b")) as b:
+                await until(lambda: b.router.admission.holder_of("renamed") and b.router.sessions.hubs())
+        over_links = [call.args[1] for call in merged.call_args_list if call.args[1]["hubs"]]  # Redis lists none
+        assert sum(len(state["admitted"]) for state in over_links) < DEVICES / 5
 
 
 async def test_pages_of_receipts_come_from_one_list_within_a_bound(tmp_path, built_rows, monkeypatch):

@@ -14,6 +14,7 @@ from broker.config import HubConfig
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.gossip.rig import GossipPeer, a_gossip_peer
 from tests.hub.rig import full_peer_list_frames, set_swarm_generations
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import MetricValues, Peer, a_hub, a_peer, until
 
 KIB = 1024
@@ -82,12 +83,12 @@ async def test_publishers_from_before_a_swarm_count_towards_its_limit() -> None:
 async def test_hubs_with_small_frames_exchange_their_whole_cluster_state(tmp_path: Path) -> None:
     """The state is sent in chunks and applied only when complete, so no generation is raised on the way."""
     fast: dict[str, Any] = {"open": True, "http": "off", **SMALL}
-    config = HubConfig.model_validate({"data": tmp_path / "one", **fast})
+    config = HubConfig.model_validate({**on_redis(tmp_path / "one"), **fast})
     async with Hub(config) as one:
         cluster = one.router.swarms.cluster
         overrides = {f"topic.of.some.length.{number}": number % 3 + 1 for number in range(200)}
         set_swarm_generations(cluster, 7, overrides)
-        joining = HubConfig.model_validate({"data": tmp_path / "two", "join": cluster_invite(one), **fast})
+        joining = HubConfig.model_validate({**on_redis(tmp_path / "two"), "join": cluster_invite(one), **fast})
         async with Hub(joining) as two:
             await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
             other = two.router.swarms.cluster

@@ -18,6 +18,7 @@ from tests.hub.cluster.rig import invite_ticket
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, UPLINK, Fleet, node
 from tests.hub.gossip.rig import event
 from tests.hub.metrics.rig import HTTP, scrape, shows
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 from tests.spoke.files.rig import STEP, TOPIC, content, pieces, publish
 
@@ -97,8 +98,8 @@ async def test_a_running_topic_moves_to_gossip_and_back():
 async def test_the_hubs_of_a_cluster_change_their_carriers_one_by_one(tmp_path, monkeypatch):
     monkeypatch.setattr(mode, "RETURN_DELAY", 0)
     async with (
-        a_hub(data=tmp_path / "one") as one,
-        a_hub(data=tmp_path / "two", join=invite_ticket(one, "realm").encode()) as two,
+        a_hub(**on_redis(tmp_path / "one")) as one,
+        a_hub(**on_redis(tmp_path / "two"), join=invite_ticket(one, "realm").encode()) as two,
         a_broadcast(one, two) as broadcast,
     ):
 
@@ -107,9 +108,9 @@ async def test_the_hubs_of_a_cluster_change_their_carriers_one_by_one(tmp_path, 
             await until(lambda: (by_gossip(one), by_gossip(two)) == expected, 2 * TIMEOUT)
             await broadcast.goes_on()
 
-        await change(one, "gossip", (4, 4))
+        await change(one, "gossip", (4, 0))
         await change(two, "stream", (4, 0))
-        await change(two, "auto", (4, 4))
+        await change(two, "auto", (4, 0))
         await change(two, "gossip", (4, 4))
         await change(one, "stream", (0, 4))
         await change(two, "auto", (0, 0))

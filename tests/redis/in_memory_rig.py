@@ -14,8 +14,10 @@ import itertools
 import struct
 import threading
 import time
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import cache, cached_property
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import orjson
@@ -26,6 +28,7 @@ from fakeredis._socket import FakeSocket
 from fakeredis._socket._resp import extract_command
 from lupa.lua51 import LuaRuntime, lua_type
 
+from broker import keys
 from broker.redis.server import RedisFails, Server
 
 DURABLE = {b"appendonly": b"yes", b"appendfsync": b"always", b"no-appendfsync-on-rewrite": b"no"}
@@ -34,6 +37,8 @@ _lock = threading.Lock()
 """Hubs use Redis from several threads, and all servers share one Lua interpreter."""
 _lua = LuaRuntime(encoding=None)
 _numbers = itertools.count()
+_servers_of_test = {}
+_test_stack = ExitStack()
 
 
 class MemoryRedis:
@@ -117,6 +122,26 @@ class MemoryRedis:
             return self._call_from_lua(*words)
         except SimpleError as error:
             return _to_lua({"err": error.value})
+
+
+def on_redis(data=None, *, server="", **store):
+    """Return the config of a hub that stores in this test's Redis in memory, or in another one named ``server``.
+
+    A hub without the data directory ``data`` gets a key file, because Redis needs a lasting identity.
+    """
+    if server not in _servers_of_test:
+        _servers_of_test[server] = _test_stack.enter_context(MemoryRedis())
+    store = {"engine": _servers_of_test[server].url, **store}
+    if data is not None:
+        return {"data": data, "store": store}
+    keys.create(key := Path(_test_stack.enter_context(TemporaryDirectory()), "hub.key"))
+    return {"key": key, "store": store}
+
+
+def end_test():
+    """Remove what `on_redis` has made. tests/conftest.py calls this after each test."""
+    _servers_of_test.clear()
+    _test_stack.close()
 
 
 @cache

@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.system, pytest.mark.extended]
 
 CLIENT_TESTS = (
     "tests/redis/test_bridge.py",
+    "tests/redis/test_contract.py",
     "tests/redis/test_host_names.py",
     "tests/redis/test_server.py",
     "tests/redis/test_start.py",

@@ -24,6 +24,7 @@ from broker.protocol.ticket import Ticket
 from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import Running
 from tests.hub.access.rig import admin_of, closed_hub, identity
+from tests.redis.in_memory_rig import on_redis
 from tests.relay_server.rig import RelayRig, pausable_proxy, relay_only_ticket
 from tests.rig import FAST, serving, until
 
@@ -335,10 +336,11 @@ async def test_a_hub_vouches_at_each_of_its_relays(relay: RelayServer, tmp_path:
 
 async def test_another_hub_of_the_cluster_vouches_when_the_first_is_gone(relay: RelayServer, tmp_path: Path) -> None:
     secret, node_id = identity()
+    store = on_redis(tmp_path)["store"]
     async with AsyncExitStack() as first:
-        one = await first.enter_async_context(hub_at(tmp_path / "one", relay))
+        one = await first.enter_async_context(hub_at(tmp_path / "one", relay, store=store))
         joining = (await administer(one, "hub.invite", scopes=["realm"]))["ticket"]
-        async with hub_at(tmp_path / "two", relay, join=joining) as two:
+        async with hub_at(tmp_path / "two", relay, store=store, join=joining) as two:
             await until(lambda: Ticket.decode(one.ticket).others)
             ticket = Ticket.decode(await invite(one))
             ticket = replace(ticket, others=tuple(replace(other, addrs=()) for other in ticket.others))

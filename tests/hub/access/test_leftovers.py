@@ -16,7 +16,7 @@ from broker.protocol.wire import CloseCode
 from tests.hub import http_rig
 from tests.hub.access.leftovers_rig import EXPECTED, at, ban, kinds, leave_some, publish, send
 from tests.hub.access.rig import identity
-from tests.hub.cluster.rig import cluster
+from tests.hub.cluster.rig import WITHOUT_REDIS, cluster
 from tests.rig import TIMEOUT, a_hub, a_peer, take, until
 
 ADMIN, ADMIN_ID = identity()
@@ -144,7 +144,8 @@ async def test_a_ban_succeeds_although_its_search_fails(monkeypatch):
 
 @pytest.mark.slow
 async def test_joined_hubs_each_list_their_copy_and_a_missing_hub_is_named(tmp_path):
-    async with cluster(tmp_path, *[{"admission": {"admins": [ADMIN_ID]}}] * 2) as (one, two), at(one, ADMIN) as admin:
+    config = {"admission": {"admins": [ADMIN_ID]}} | WITHOUT_REDIS
+    async with cluster(tmp_path, config, config) as (one, two), at(one, ADMIN) as admin:
         await leave_some(two, BAD, tmp_path)
         async with at(one) as reader, reader.subscribe("t.other", since="last") as events:
             await take(events, 1)

@@ -5,6 +5,7 @@ import pytest
 from broker.errors import AccessDenied, ValidationFailed
 from broker.protocol.access.admissions import AdmissionState, Device
 from tests.hub.access.rig import ACCESS, admin_of, administer, closed_hub, device, enrol, fleet_invite, identity
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, until
 
 OPERATIONS = "ban", "unban", "kick", "forget", "assign", "dial", "undial"
@@ -38,12 +39,12 @@ async def test_a_name_that_two_hubs_gave_away_is_ambiguous_until_one_device_is_r
 @pytest.mark.slow
 async def test_a_name_works_at_another_hub_and_while_the_device_is_off(tmp_path):
     secret, node_id = identity()
-    async with closed_hub(tmp_path / "a", access=ACCESS) as one:
+    async with closed_hub(**on_redis(tmp_path / "a"), access=ACCESS) as one:
         ticket = await fleet_invite(one)
         async with device(ticket, "k1", secret) as spoke, spoke.subscribe("config.k1.a") as events:
             await events.settle(TIMEOUT)
         join = (await administer(one, "invite", scopes=["realm"]))["ticket"]
-        async with a_hub(open=False, data=tmp_path / "b", access=ACCESS, join=join) as two:
+        async with a_hub(open=False, **on_redis(tmp_path / "b"), access=ACCESS, join=join) as two:
             await until(lambda: two.router.admission.holder_of("k1") and node_id not in one.router.sessions.by_node)
             assert (await administer(two, "forget", node_id="k1"))["subscriptions"] == 1
             async with device(ticket, "k1", secret) as spoke:

@@ -12,7 +12,8 @@ from broker.protocol.wire import HUB_CAPABILITY
 from broker.spoke.direct.shortcuts import TRIGGER_CALLS
 from broker.testing import in_memory
 from tests.hub.calls.rig import assert_reaches, becomes, kiosk, operations, outcome
-from tests.hub.cluster.rig import cluster, fake_hub, invite_ticket, knows, only, request
+from tests.hub.cluster.rig import cluster, fake_hub, invite_ticket, keep_stopped_hubs, knows, only, request
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, a_peer, cut, spokes, until
 from tests.spoke.direct.rig import manager_of
 
@@ -44,9 +45,9 @@ async def test_calls_and_streams_reach_the_named_spoke_at_any_hub(tmp_path):
 
 async def test_a_joining_hub_learns_of_the_spokes_that_offer_nothing(tmp_path):
     async with (
-        a_hub() as one,
+        a_hub(**on_redis()) as one,
         spokes(only(one), "k1"),
-        a_hub(data=tmp_path, join=invite_ticket(one, "realm").encode()) as two,
+        a_hub(**on_redis(tmp_path), join=invite_ticket(one, "realm").encode()) as two,
         kiosk(only(two), "k1") as caller,
     ):
         await becomes("ambiguous", caller, "k1")
@@ -112,11 +113,12 @@ async def test_a_call_is_not_sent_after_a_reconnect_to_a_plain_hub(monkeypatch):
 
 @pytest.mark.slow
 async def test_a_starting_hub_waits_for_the_other_hubs_before_it_trusts_a_name(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     monkeypatch.setattr("broker.hub.calls.starting.HOLD_SECONDS", 60)
     monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 60)
     async with cluster(tmp_path):
         pass
-    async with a_hub(data=tmp_path / "hub0") as hub, kiosk(hub.ticket, "k1"), a_peer(hub.ticket) as caller:
+    async with a_hub(**on_redis(tmp_path / "hub0")) as hub, kiosk(hub.ticket, "k1"), a_peer(hub.ticket) as caller:
         request(caller, "waits", "who", target="k1")
         request(caller, "hurried", "who", target="k1", timeoutMs=1_000)
         await caller.receive("call.responded", requestId="hurried", output="k1")

@@ -7,15 +7,20 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 from broker import Hub
 from broker.config import HubConfig
+from broker.hub.cluster import membership
 from broker.hub.cluster.history import HistoryExchange
 from broker.hub.spokes.registrations import Registrations
 from broker.protocol.ticket import Ticket
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import Peer, a_hub, a_peer, until
 
 FAST: dict[str, Any] = {"open": True, "http": "off"}
+WITHOUT_REDIS: dict[str, Any] = {"store": {}}
+"""The config with which a hub of `cluster` has a store of its own."""
 
 
 def invite_ticket(hub, *scopes):
@@ -55,6 +60,12 @@ def send_away(hub, node_id, target):
     hub.router.flush_all()
 
 
+def keep_stopped_hubs(monkeypatch):
+    """Let the hubs that start from now on stay in their cluster when they stop, as if they had just been killed."""
+    monkeypatch.setattr(membership, "LEASE_SECONDS", 600)
+    monkeypatch.setattr(membership.Membership, "leave", AsyncMock())
+
+
 def knows_hub(spoke, hub):
     """Return whether a spoke has a hub's address, and so can fail over to it."""
     return hub.node_id in spoke._link.hubs
@@ -87,8 +98,8 @@ def cluster_invite(hub: Hub) -> str:
 
 @asynccontextmanager
 async def two_hubs(tmp_path: Path, both=FAST, **second: Any) -> AsyncIterator[tuple[Hub, Hub]]:
-    async with Hub(HubConfig(data=tmp_path / "one", **both)) as one:
-        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **{**both, **second})
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **both)) as one:
+        joining = HubConfig(**on_redis(tmp_path / "two"), join=cluster_invite(one), **{**both, **second})
         async with Hub(joining) as two:
             await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
             yield one, two
@@ -107,7 +118,7 @@ async def cluster(tmp_path, *configs: dict[str, Any]) -> AsyncIterator[list[Hub]
         for number, config in enumerate(configs or ({}, {})):
             join = {"join": invite_ticket(hubs[0], "realm").encode()} if hubs else {}
             name = f"hub{number}"
-            hubs.append(await stack.enter_async_context(a_hub(name=name, data=tmp_path / name, **join, **config)))
+            hubs.append(await stack.enter_async_context(a_hub(name=name, **on_redis(tmp_path / name) | config, **join)))
         await until(lambda: all(len(hub.router.sessions.hubs()) == len(hubs) - 1 for hub in hubs))
         yield hubs
 
@@ -124,8 +135,9 @@ async def knows(hub: Hub, operation: str, providers: int = 1) -> None:
 
 @asynccontextmanager
 async def fake_hub(hub: Hub, capabilities=("realm/1", "cluster.calls/1"), **options: Any) -> AsyncIterator[Peer]:
-    """Connect a raw peer that registers as another hub of the cluster."""
+    """Connect a raw peer that registers as another hub of the cluster, on the same Redis."""
     async with a_peer(only(hub), hello=False, **options) as peer:
+        capabilities = (*capabilities, hub.router.store.capability)
         peer.send("hub.register", {"capabilities": capabilities, "invite": invite_ticket(hub, "realm").secret})
         await peer.receive("hub.register")
         yield peer

@@ -15,8 +15,9 @@ from broker.hub.console import watch
 from broker.protocol.wire import QUERIES, CloseCode
 from tests.cli.processes import broker
 from tests.hub.cluster.administration_rig import admin_of, only, reasons
-from tests.hub.cluster.rig import invite_ticket
+from tests.hub.cluster.rig import invite_ticket, keep_stopped_hubs
 from tests.hub.console.rig import ask, item
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, until
 
 
@@ -27,9 +28,9 @@ def _patient(monkeypatch):
 
 @asynccontextmanager
 async def east_and_west(tmp_path, **config):
-    async with a_hub(data=tmp_path / "east", name="east", **config) as east:
+    async with a_hub(**on_redis(tmp_path / "east"), name="east", **config) as east:
         invite = invite_ticket(east, "realm").encode()
-        async with a_hub(data=tmp_path / "west", name="west", join=invite, **config) as west:
+        async with a_hub(**on_redis(tmp_path / "west"), name="west", join=invite, **config) as west:
             await until(lambda: MetricValues(east)("cluster_peer_up", peer="west"))
             await until(lambda: MetricValues(west)("cluster_peer_up", peer="east"))
             yield east, west
@@ -108,11 +109,12 @@ async def test_kick_and_ban_reach_other_hubs_and_need_an_administrator(tmp_path)
 
 
 @pytest.mark.slow
-async def test_listings_and_kicks_cover_three_hubs_and_name_the_one_that_has_stopped(tmp_path):
+async def test_listings_and_kicks_cover_three_hubs_and_name_the_one_that_has_stopped(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     key = ext.generate_secret()
     async with east_and_west(tmp_path) as (east, west), AsyncExitStack() as third, AsyncExitStack() as stack:
         invite = invite_ticket(east, "realm").encode()
-        north = await third.enter_async_context(a_hub(data=tmp_path / "north", name="north", join=invite))
+        north = await third.enter_async_context(a_hub(**on_redis(tmp_path / "north"), name="north", join=invite))
         hubs = (east, west, north)
         await until(lambda: all(MetricValues(hub)("cluster_peer_up") == 2 for hub in hubs))
         admin = await stack.enter_async_context(admin_of(west, tmp_path))
@@ -138,7 +140,8 @@ async def test_a_spoke_cannot_query_or_answer_as_a_hub(tmp_path):
 
 
 @pytest.mark.slow
-async def test_receipts_cover_the_cluster_and_are_not_complete_without_a_hub(tmp_path):
+async def test_receipts_cover_the_cluster_and_are_not_complete_without_a_hub(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     async with (
         east_and_west(tmp_path) as (east, west),
         admin_of(east, tmp_path) as admin,
@@ -211,9 +214,13 @@ async def test_receipts_fetch_all_pages_of_another_hub_up_to_a_bound(tmp_path, m
 
 @pytest.mark.slow
 async def test_a_hub_that_hangs_or_disconnects_is_named(tmp_path, monkeypatch):
-    async with a_hub(data=tmp_path) as hub, connect(hub.ticket) as spoke, a_peer(hub.ticket, hello=False) as hung:
+    async with (
+        a_hub(**on_redis(tmp_path)) as hub,
+        connect(hub.ticket) as spoke,
+        a_peer(hub.ticket, hello=False) as hung,
+    ):
         hung.send("hub.register", {
-            "name": "hung", "operations": [], "capabilities": ["realm/1", QUERIES],
+            "name": "hung", "operations": [], "capabilities": ["realm/1", QUERIES, hub.router.store.capability],
             "gossip": {"addrs": hung.endpoint.addrs()},
             "invite": invite_ticket(hub, "realm").secret,
         })  # fmt: skip

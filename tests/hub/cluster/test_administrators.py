@@ -13,6 +13,7 @@ from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster_state import MAX_HUBS, Cluster
 from broker.protocol.ticket import Ticket
 from tests.hub.cluster.rig import invite_ticket
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import a_hub, until
 
 SECRET = "12ab" * 16
@@ -30,27 +31,27 @@ async def administers(key, hub):
 @pytest.mark.slow
 async def test_an_admin_key_works_at_other_hubs_until_it_is_replaced_or_its_hub_is_denied(tmp_path):
     file = keys.admin_key_path(tmp_path / "one")
-    async with a_hub(data=tmp_path / "one") as one:
+    async with a_hub(**on_redis(tmp_path / "one")) as one:
         key = keys.load(file)
-        async with a_hub(data=tmp_path / "two", join=invite_ticket(one, "realm").encode()) as two:
+        async with a_hub(**on_redis(tmp_path / "two"), join=invite_ticket(one, "realm").encode()) as two:
             await until(lambda: one.router.admission.policy.admins == two.router.admission.policy.admins)
             assert await administers(keys.load(keys.admin_key_path(tmp_path / "two")), one)
-    async with a_hub(data=tmp_path / "two") as two:
+    async with a_hub(**on_redis(tmp_path / "two")) as two:
         assert await administers(key, two)
         file.unlink()
-        async with a_hub(data=tmp_path / "one") as one:
+        async with a_hub(**on_redis(tmp_path / "one")) as one:
             await until(lambda: two.router.admission.policy.is_admin(ext.node_id(keys.load(file))))
         assert not await administers(key, two)
-        two.reload(HubConfig(data=tmp_path / "two", open=True, http="", admission={"deny": [one.node_id]}))
+        two.reload(HubConfig(**on_redis(tmp_path / "two"), open=True, http="", admission={"deny": [one.node_id]}))
         assert not await administers(keys.load(file), two)
 
 
 async def test_a_join_over_the_limit_is_refused():
-    async with a_hub() as hub:
+    async with a_hub(**on_redis()) as hub:
         for _ in range(MAX_HUBS):
             hub.router.cluster.add(Ticket(ext.node_id(secrets.token_bytes(32))))
         with pytest.raises(Refused, match="9 hubs already, which is the limit\nto free the place"):
-            async with a_hub(join=invite_ticket(hub, "realm").encode()):
+            async with a_hub(**on_redis(), join=invite_ticket(hub, "realm").encode()):
                 pass
 
 

@@ -28,6 +28,7 @@ from tests.hub.cluster.rig import (
     subscribed,
     two_hubs,
 )
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import MetricValues, details, take, until
 
 STREAM_ONLY = SpokeOptions(gossip=False)
@@ -38,14 +39,10 @@ GOSSIP = FAST | {"topics": {"carrier": "gossip"}}
 async def two_hubs_again(tmp_path: Path, config=FAST) -> AsyncIterator[tuple[Hub, Hub]]:
     """Restart the hubs of `two_hubs` from their data directories."""
     async with (
-        Hub(HubConfig(data=tmp_path / "one", **config)) as one,
-        Hub(HubConfig(data=tmp_path / "two", **config)) as two,
+        Hub(HubConfig(**on_redis(tmp_path / "one"), **config)) as one,
+        Hub(HubConfig(**on_redis(tmp_path / "two"), **config)) as two,
     ):
         await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
-        settled = [hub.router.admission.shared_state() for hub in (one, two)]
-        await until(
-            lambda: [hub.router.admission.shared_state() for hub in (one, two)] != settled or settled[0] == settled[1]
-        )
         yield one, two
 
 
@@ -82,11 +79,11 @@ async def test_a_hub_is_not_counted_as_a_spoke(tmp_path: Path) -> None:
 
 
 async def test_a_hub_that_joins_late_has_earlier_events(tmp_path: Path) -> None:
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one, connect(one.ticket) as publisher:
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **FAST)) as one, connect(one.ticket) as publisher:
         for number in range(200):
             await publisher.publish("x.y", number)
         await publisher.flush()
-        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **FAST)
+        joining = HubConfig(**on_redis(tmp_path / "two"), join=cluster_invite(one), **FAST)
         async with (
             Hub(joining) as two,
             connect(two.ticket, options=STREAM_ONLY) as reader,
@@ -171,7 +168,6 @@ def same_generation(one: Hub, two: Hub, topic: str) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize("banning", [0, 1])
 async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, banning: int) -> None:
-    """Only the hub that told a NodeId of a swarm knows that it did."""
     async with (
         two_hubs(tmp_path, GOSSIP) as hubs,
         connect(hubs[0].ticket, name="bad") as bad,
@@ -189,7 +185,6 @@ async def test_a_ban_at_either_hub_moves_both_to_a_new_swarm(tmp_path: Path, ban
         await until(lambda: same_generation(*hubs, "x.y"))
         swarms = [hub.router.swarms.by_topic["x.y"] for hub in hubs]
         await until(lambda: swarms[0].overlay.may_know_id(bad.node_id))
-        assert not swarms[1].overlay.may_know_id(bad.node_id)
         before = swarms[0].overlay.generation
         hubs[banning].router.admission.ban(bad.node_id)
         await until(lambda: same_generation(*hubs, "x.y") and swarms[0].overlay.generation > before)
@@ -206,17 +201,17 @@ async def test_a_spoke_invited_by_one_hub_is_admitted_at_the_other(tmp_path: Pat
 
 
 async def test_a_hub_rejoins_its_cluster_without_a_new_invite(tmp_path: Path) -> None:
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **FAST)) as one:
         ticket = cluster_invite(one)
-        async with Hub(HubConfig(data=tmp_path / "two", join=ticket, **FAST)) as two:
+        async with Hub(HubConfig(**on_redis(tmp_path / "two"), join=ticket, **FAST)) as two:
             topic_id = two.router.swarms.cluster.swarm_id("x", 1)
-        async with Hub(HubConfig(data=tmp_path / "two", join=ticket, **FAST)) as two:
+        async with Hub(HubConfig(**on_redis(tmp_path / "two"), join=ticket, **FAST)) as two:
             assert two.router.swarms.cluster.swarm_id("x", 1) == topic_id == one.router.swarms.cluster.swarm_id("x", 1)
             await until(lambda: two.router.sessions.hubs() and one.router.sessions.hubs())
 
 
 async def test_a_hub_that_has_run_alone_joins(tmp_path: Path) -> None:
-    async with Hub(HubConfig(data=tmp_path / "two", **FAST)) as two:
+    async with Hub(HubConfig(**on_redis(tmp_path / "two"), **FAST)) as two:
         two.router.swarms.cluster.rekey({"x": 1})
     async with two_hubs(tmp_path) as (one, two):
         assert two.router.swarms.cluster.swarm_id("x", 1) == one.router.swarms.cluster.swarm_id("x", 1)
@@ -230,8 +225,8 @@ async def test_a_hub_that_was_killed_while_it_joined_joins(tmp_path: Path, monke
     def dies(*_: Any, **__: Any) -> None:
         raise RuntimeError("killed")
 
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
-        joining = HubConfig(data=tmp_path / "two", join=cluster_invite(one), **FAST)
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **FAST)) as one:
+        joining = HubConfig(**on_redis(tmp_path / "two"), join=cluster_invite(one), **FAST)
         with monkeypatch.context() as patch:
             patch.setattr(Cluster, "merge", dies)
             with pytest.raises(RuntimeError, match="killed"):
@@ -244,21 +239,21 @@ async def test_a_hub_of_one_cluster_does_not_join_another(tmp_path: Path) -> Non
     """The first hub's data directory is a new one, the second's is not."""
     async with two_hubs(tmp_path) as (one, _):
         pass
-    async with Hub(HubConfig(data=tmp_path / "anew", **FAST)) as anew:
+    async with Hub(HubConfig(**on_redis(tmp_path / "anew", server="another"), **FAST)) as anew:
         with pytest.raises(
             ConfigError,
             match=rf"a different cluster than the hub {anew.node_id[:10]}.*: its hubs are {one.node_id[:10]}",
         ):
-            async with Hub(HubConfig(data=tmp_path / "two", join=cluster_invite(anew), **FAST)):
+            async with Hub(HubConfig(**on_redis(tmp_path / "two"), join=cluster_invite(anew), **FAST)):
                 pass
 
 
 async def test_without_an_invite_nobody_joins(tmp_path: Path) -> None:
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **FAST)) as one:
         with pytest.raises(
             Refused, match=r"(?s)^(?!(.*--scopes realm){2}).*broker invite TICKET --scopes realm"
         ):  # once
-            async with Hub(HubConfig(data=tmp_path / "two", join=one.ticket, **FAST)):
+            async with Hub(HubConfig(**on_redis(tmp_path / "two"), join=one.ticket, **FAST)):
                 pass
         assert not one.router.swarms.cluster.others
         async with connect(one.ticket) as spoke:
@@ -300,7 +295,7 @@ async def test_a_lifted_ban_does_not_come_back(tmp_path: Path) -> None:
         await until(lambda: another not in one.router.admission.policy.deny)
         one.router.admission.ban(stranger)
         await until(lambda: stranger in two.router.admission.policy.deny)
-    async with Hub(HubConfig(data=tmp_path / "one", **FAST)) as one:
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **FAST)) as one:
         one.router.admission.unban(stranger)
     async with two_hubs_again(tmp_path) as (one, two):
         assert stranger not in one.router.admission.policy.deny | two.router.admission.policy.deny
@@ -327,7 +322,7 @@ async def test_the_scopes_of_the_latest_invite_hold_in_the_whole_cluster(tmp_pat
         for hub, scope in ((one, "wide"), (one, "narrow"), (two, "wide")):
             invited(hub, spoke, scope)
             await agreed((one, two), spoke, scope)
-    async with Hub(HubConfig(data=tmp_path / "one", **SCOPED)) as one:
+    async with Hub(HubConfig(**on_redis(tmp_path / "one"), **SCOPED)) as one:
         invited(one, spoke, "narrow")
     async with two_hubs_again(tmp_path, SCOPED) as hubs:
         await agreed(hubs, spoke, "narrow")

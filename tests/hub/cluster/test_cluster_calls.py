@@ -13,7 +13,9 @@ from broker.config import AccessConfig
 from broker.errors import AccessDenied, ExecutionFailed, OperationNotFound
 from broker.protocol.codec import encode
 from tests.faults.hub_process import hub_process
-from tests.hub.cluster.rig import cluster, echo, fake_hub, invite_ticket, knows, only, request
+from tests.hub.cluster.rig import cluster, cluster_invite, echo, fake_hub, keep_stopped_hubs, knows, only, request
+from tests.redis.in_memory_rig import on_redis
+from tests.redis.rig import server  # noqa: F401 - a fixture
 from tests.rig import TIMEOUT, MetricValues, Peer, a_hub, a_peer, serving, spokes, until
 
 
@@ -306,11 +308,12 @@ async def test_websocket_spokes_call_and_serve_across_hubs(tmp_path, caller_uses
 
 @pytest.mark.slow
 async def test_a_starting_hub_holds_calls_until_it_knows_the_other_hubs_providers(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     monkeypatch.setattr("broker.hub.calls.starting.HOLD_SECONDS", 60)
     monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 60)
     async with cluster(tmp_path):
         pass
-    async with a_hub(data=tmp_path / "hub0") as hub, a_peer(hub.ticket) as caller:
+    async with a_hub(**on_redis(tmp_path / "hub0")) as hub, a_peer(hub.ticket) as caller:
         request(caller, "aborted", "t.get", input=1)
         request(caller, "waits", "t.get", input=2, timeoutMs=600_000)
         request(caller, "unknown", "t.never")
@@ -328,11 +331,12 @@ async def test_a_starting_hub_holds_calls_until_it_knows_the_other_hubs_provider
 
 @pytest.mark.slow
 async def test_held_calls_are_counted_when_their_caller_aborts_or_leaves(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     monkeypatch.setattr("broker.hub.calls.starting.HOLD_SECONDS", 60)
     monkeypatch.setattr("broker.hub.calls.starting.RECENT_SECONDS", 60)
     async with cluster(tmp_path):
         pass
-    async with a_hub(data=tmp_path / "hub0") as hub:
+    async with a_hub(**on_redis(tmp_path / "hub0")) as hub:
 
         def aborted():
             return MetricValues(hub)("calls_total", code="ABORTED")
@@ -349,7 +353,11 @@ async def test_held_calls_are_counted_when_their_caller_aborts_or_leaves(tmp_pat
 @pytest.mark.slow
 async def test_a_full_link_refuses_calls_and_stays_open():
     limits = {"calls_queue_bytes": 65_536, "queued_bytes_per_node": 65_536 * 64}
-    async with a_hub(limits=limits) as hub, fake_hub(hub, inbox_bytes=65_536) as link, a_peer(hub.ticket) as caller:
+    async with (
+        a_hub(**on_redis(), limits=limits) as hub,
+        fake_hub(hub, inbox_bytes=65_536) as link,
+        a_peer(hub.ticket) as caller,
+    ):
         offer(link, "t.get")
         await knows(hub, "t.get")
         link.stop_reading()
@@ -375,13 +383,13 @@ async def test_a_full_link_refuses_calls_and_stays_open():
     ],
 )
 async def test_a_malformed_message_closes_the_link(type, detail):
-    async with a_hub() as hub, fake_hub(hub) as link:
+    async with a_hub(**on_redis()) as hub, fake_hub(hub) as link:
         link.send(type, detail)
         assert (await link.wait_closed())[0] == 24
 
 
 async def test_a_forwarded_call_reaches_neither_the_hub_itself_nor_a_third_hub():
-    async with a_hub() as hub, fake_hub(hub) as link, fake_hub(hub) as third:
+    async with a_hub(**on_redis()) as hub, fake_hub(hub) as link, fake_hub(hub) as third:
         offer(third, "t.get")
         await knows(hub, "t.get")
         for operation, to in (("hub.spokes", 0), ("t.get", conn_with(hub, third)), ("t.get", 7), ("t.get", [])):
@@ -389,11 +397,11 @@ async def test_a_forwarded_call_reaches_neither_the_hub_itself_nor_a_third_hub()
             await link.receive("call.returned", operationId=operation)
 
 
-@pytest.mark.slow
-async def test_a_killed_hub_fails_its_calls_after_the_idle_timeout(tmp_path):
+@pytest.mark.system
+async def test_a_killed_hub_fails_its_calls_after_the_idle_timeout(tmp_path, server):  # noqa: F811
     async with (
-        a_hub(limits={"idle_timeout": 4}) as hub,
-        hub_process(tmp_path, join=invite_ticket(hub, "realm").encode()) as (process, ready),
+        a_hub(data=tmp_path / "near", store={"engine": server.url}, limits={"idle_timeout": 4}) as hub,
+        hub_process(tmp_path / "far", store__engine=server.url, join=cluster_invite(hub)) as (process, ready),
         a_peer(ready["ticket"], operations=("t.get",)) as provider,
         a_peer(hub.ticket) as caller,
     ):

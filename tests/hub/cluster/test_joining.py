@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from broker import Will, connect
 from broker.protocol.ticket import Ticket
 from tests.hub.cluster.rig import echo, invite_ticket, knows, only
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, a_peer, serving
 
 
@@ -21,7 +22,7 @@ async def joining(hub):
 
 
 async def test_a_joining_hub_is_sent_no_providers_presence_or_queries():
-    async with a_hub() as hub, joining(hub) as new, serving(hub.ticket, "provider", t__echo=echo):
+    async with a_hub(**on_redis()) as hub, joining(hub) as new, serving(hub.ticket, "provider", t__echo=echo):
         await knows(hub, "t.echo")
         async with connect(hub.ticket, will=Will("gone")) as spoke:
             assert await spoke.call("t.echo", {"text": "a"}) == "a"
@@ -34,7 +35,7 @@ async def test_a_joining_hub_is_sent_no_providers_presence_or_queries():
 
 async def test_a_stopping_hub_sends_no_spoke_to_a_joining_hub():
     async with AsyncExitStack() as peers:
-        async with asyncio.timeout(TIMEOUT), a_hub() as hub:
+        async with asyncio.timeout(TIMEOUT), a_hub(**on_redis()) as hub:
             await peers.enter_async_context(joining(hub))
             spoke = await peers.enter_async_context(a_peer(only(hub), hello=False))
             spoke.send("hub.register", {"operations": [], "capabilities": ["hub.leaving"]})

@@ -18,6 +18,7 @@ from broker.protocol.exchange.messages import wrap_binary
 from broker.spoke import moving
 from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_cluster, a_load_balancer
 from tests.hub.cluster.rig import dial, hold_greetings, hold_pings, send_away
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, details, serving, take, until
 
 NOTHING_LEFT = {"calls": 0, "queued_bytes": 0}
@@ -167,7 +168,7 @@ async def test_spokes_can_move_to_a_restarted_hub_as_soon_as_it_is_ready(tmp_pat
     async with a_cluster(tmp_path, 2) as cluster:
         first, second = cluster.hubs
         await cluster.stop(first)
-        async with connect(second.ticket) as spoke, a_hub(data=tmp_path / "0") as restarted:
+        async with connect(second.ticket) as spoke, a_hub(**on_redis(tmp_path / "0")) as restarted:
             await second.drain(TIMEOUT)
             assert spoke.hub_node_id == restarted.node_id
 

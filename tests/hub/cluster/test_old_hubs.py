@@ -11,6 +11,7 @@ from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from tests.hub.cluster.rig import invite_ticket, only
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, Peer, a_hub, a_peer, conn_of, until
 
 OLD_HUBS = pytest.mark.parametrize(
@@ -58,7 +59,7 @@ async def test_a_spoke_refuses_an_old_hub(monkeypatch, announced, release):
 
 @OLD_HUBS
 async def test_a_hub_refuses_an_old_hub_that_dials_it(registration, release, caplog):
-    async with a_hub() as hub, a_peer(only(hub), hello=False) as old:
+    async with a_hub(**on_redis()) as hub, a_peer(only(hub), hello=False) as old:
         old.send("hub.register", registration | {"invite": invite_ticket(hub, "realm").secret})
         assert await old.wait_closed() == (CloseCode.BAD_REGISTRATION, f"the other hub is too old: {reason(release)}")
         assert not old.received
@@ -67,7 +68,7 @@ async def test_a_hub_refuses_an_old_hub_that_dials_it(registration, release, cap
 
 @OLD_HUBS
 async def test_a_hub_refuses_an_old_hub_that_it_dials(registration, release, caplog):
-    async with a_hub() as hub:
+    async with a_hub(**on_redis()) as hub:
         with closing(Peer(accept=True)) as old:
             old.endpoint.admit(open=True, allow=[], deny=[])
             hub.router.links.update_members([Ticket(old.endpoint.node_id, tuple(old.endpoint.addrs()))], ())

@@ -14,7 +14,8 @@ from broker.hub.cluster_state import MAX_HUBS, Cluster
 from broker.protocol.ticket import Ticket
 from tests.discovery.rig import FakeResolver, address_of, port_of
 from tests.hub.access.rig import reload
-from tests.hub.cluster.rig import invite_ticket, two_hubs
+from tests.hub.cluster.rig import invite_ticket, keep_stopped_hubs, two_hubs
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, MetricValues, a_hub, until
 
 
@@ -25,16 +26,17 @@ def peers_of(hub):
 
 async def form_cluster(tmp_path, one=None, two=None):
     """Let the hub `two` join the hub `one`, stop both, and return the invite and the second hub's NodeId."""
-    async with a_hub(data=tmp_path / "one", name="one", **one or {}) as first:
+    async with a_hub(**on_redis(tmp_path / "one"), name="one", **one or {}) as first:
         assert peers_of(first) == {}
         invite = invite_ticket(first, "realm").encode()
-        async with a_hub(data=tmp_path / "two", join=invite, **two or {}) as second:
+        async with a_hub(**on_redis(tmp_path / "two"), join=invite, **two or {}) as second:
             await until(lambda: peers_of(second) == {"one": 1} and peers_of(first) == {second.node_id[:10]: 1})
             return invite, second.node_id
 
 
 @pytest.mark.slow
 async def test_an_unreachable_hub_has_a_metric_and_a_warning_also_after_a_restart(tmp_path, monkeypatch, caplog):
+    keep_stopped_hubs(monkeypatch)
     monkeypatch.setattr(peers, "WARN_AFTER", 0.0)
     name = FakeResolver(monkeypatch).new_name()
     await form_cluster(tmp_path, one={"advertise": [f"{name}:1"]})
@@ -43,10 +45,10 @@ async def test_an_unreachable_hub_has_a_metric_and_a_warning_also_after_a_restar
     def warnings(text):
         return [one.message for one in caplog.records if one.levelno == logging.WARNING and text in one.message]
 
-    async with a_hub(data=tmp_path / "two", limits={"idle_timeout": 1.0}) as two:
+    async with a_hub(**on_redis(tmp_path / "two"), limits={"idle_timeout": 1.0}) as two:
         assert peers_of(two) == {"one": 0}
         await until(lambda: warnings("is unreachable"))
-        async with a_hub(data=tmp_path / "one", name="one") as one:
+        async with a_hub(**on_redis(tmp_path / "one"), name="one") as one:
             await until(lambda: peers_of(two) == {"one": 1})
             (warning,) = warnings("is unreachable")
             assert warning.startswith(f"hub one ({one.node_id[:10]}) of this cluster is unreachable")
@@ -56,22 +58,24 @@ async def test_an_unreachable_hub_has_a_metric_and_a_warning_also_after_a_restar
         await until(lambda: peers_of(two) == {"one": 0})
 
 
-async def test_a_retired_hub_is_neither_reported_nor_dialled(tmp_path):
+async def test_a_retired_hub_is_neither_reported_nor_dialled(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     _, two = await form_cluster(tmp_path)
-    async with a_hub(data=tmp_path / "one", admission={"deny": [two]}) as one:
+    async with a_hub(**on_redis(tmp_path / "one"), admission={"deny": [two]}) as one:
         assert peers_of(one) == {}
         assert one.router.dialling.rows() == []
 
 
 @pytest.mark.slow
-async def test_a_reload_retires_a_hub_and_takes_it_back(tmp_path):
+async def test_a_reload_retires_a_hub_and_takes_it_back(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     _, two = await form_cluster(tmp_path)
-    async with a_hub(data=tmp_path / "one") as one:
+    async with a_hub(**on_redis(tmp_path / "one")) as one:
         reload(one, admission={"deny": [two]})
         assert (peers_of(one), one.router.dialling.rows()) == ({}, [])
         reload(one, admission={})
         assert [row["node_id"] for row in one.router.dialling.rows()] == [two]
-        async with a_hub(data=tmp_path / "two"):
+        async with a_hub(**on_redis(tmp_path / "two")):
             await until(lambda: peers_of(one) == {two[:10]: 1})
 
 
@@ -92,9 +96,9 @@ async def test_join_supplies_the_new_address_of_a_known_hub(tmp_path, monkeypatc
     invite, _ = await form_cluster(tmp_path)
     file = tmp_path / "join"
     file.write_text(invite)
-    async with a_hub(data=tmp_path / "one", name="one", bind="127.0.0.2:0") as one:
+    async with a_hub(**on_redis(tmp_path / "one"), name="one", bind="127.0.0.2:0") as one:
         join = one.ticket if given == "ticket" else f"@{file}"
-        async with a_hub(data=tmp_path / "two", bind="127.0.0.3:0", join=join) as two:
+        async with a_hub(**on_redis(tmp_path / "two"), bind="127.0.0.3:0", join=join) as two:
             file.write_text(one.ticket)
             await until(lambda: peers_of(two) == {"one": 1})
             await until(lambda: Ticket.decode(two.ticket).others[0].addrs == (address_of(one),))
@@ -102,11 +106,11 @@ async def test_join_supplies_the_new_address_of_a_known_hub(tmp_path, monkeypatc
 
 async def test_a_hub_joins_by_name_and_passes_the_names_on(tmp_path, monkeypatch):
     dns = FakeResolver(monkeypatch)
-    async with a_hub(data=tmp_path / "one") as one:
+    async with a_hub(**on_redis(tmp_path / "one")) as one:
         by_name = f"{dns.new_name('127.0.0.1')}:{port_of(one)}"
         invite = Ticket(one.node_id, secret=invite_ticket(one, "realm").secret, hosts=(by_name,))
         host = f"{dns.new_name()}:1"
-        async with a_hub(join=invite.encode(), advertise=[host]):
+        async with a_hub(**on_redis(), join=invite.encode(), advertise=[host]):
             await until(lambda: list(peers_of(one).values()) == [1])
             assert Ticket.decode(one.ticket).others[0].hosts == (host,)
 

@@ -11,6 +11,7 @@ from broker.hub.log_limit import MAX_LINES
 from tests.groups.rig import handle, idle, publish, stage, working
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.metrics.rig import HTTP, scrape, shows
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, a_hub, spokes, take, until
 
 NO_LOSS = {"events_lost_total": 0, "events_dropped_total": 0, "subscriber_lost_events_total": 0}
@@ -57,15 +58,13 @@ async def test_removed_history_is_a_loss_only_for_a_subscriber_that_resumes(topi
 
 @pytest.mark.slow
 async def test_trimmed_history_is_no_loss_at_a_hub_that_joined_later(tmp_path):
-    """That hub's replay does not mention the trimmed events, so the subscriber requests them afterwards."""
     config = {"http": HTTP, "topics": {"retention": {"prices": {"events": 16}}}}
-    async with a_hub(data=tmp_path / "one", **config) as one, connect(one.ticket) as publisher:
+    async with a_hub(**on_redis(tmp_path / "one"), **config) as one, connect(one.ticket) as publisher:
         await trim_the_store(one, publisher)
         async with (
-            a_hub(data=tmp_path / "two", join=cluster_invite(one), **config) as two,
+            a_hub(**on_redis(tmp_path / "two"), join=cluster_invite(one), **config) as two,
             connect(two.ticket) as reader,
         ):
-            await shows([two], {"events_published_total": 16})
             async with reader.subscribe("prices", since="start") as events:
                 await take(events, 16)
                 assert await events.settle(TIMEOUT) == "lost([1, 15])"

@@ -10,7 +10,7 @@ from broker import Retry, Spoke, connect
 from broker.errors import AccessDenied, CallError
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.metrics.rig import HTTP, scrape, shows
-from tests.redis.servers import DURABLE, RedisServer
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, a_hub, details, serving, take, until
 
 pytestmark = pytest.mark.slow
@@ -61,21 +61,16 @@ class Stage:
 
 
 @asynccontextmanager
-async def staged(folder, count, **config):
+async def staged(folder, count):
     async with AsyncExitStack() as stack:
         stage = Stage(stack)
         for number in range(count):
             join = cluster_invite(stage.hubs[0]) if number else None
-            hub = a_hub(data=folder / f"hub{number}", join=join, **CONFIG, **config)
+            data = folder / f"hub{number}"
+            hub = a_hub(**on_redis(data) if count > 1 else {"data": data}, join=join, **CONFIG)
             stage.hubs.append(await stack.enter_async_context(hub))
         await until(lambda: all(len(hub.router.sessions.hubs()) == count - 1 for hub in stage.hubs))
         yield stage
-
-
-@pytest.fixture
-def redis(tmp_path):
-    with RedisServer(tmp_path / "redis", *DURABLE) as server:
-        yield {"store": {"engine": server.url}}
 
 
 async def publish(spoke, topic, values, **options):
@@ -240,21 +235,14 @@ async def test_one_hub(tmp_path):
 
 async def test_two_hubs(tmp_path):
     async with staged(tmp_path, 2) as stage:
-        await check_workload(stage)
-
-
-@pytest.mark.system
-async def test_two_hubs_on_redis(tmp_path, redis):
-    async with staged(tmp_path, 2, **redis) as stage:
         await check_workload(stage, to_a_group)
 
 
-@pytest.mark.system
-async def test_a_groups_work_is_counted_once_across_a_change_of_coordinator(tmp_path, redis):
+async def test_a_groups_work_is_counted_once_across_a_change_of_coordinator(tmp_path):
     async with AsyncExitStack() as first_stack, AsyncExitStack() as stack:
         stage = Stage(stack)
-        first = await first_stack.enter_async_context(a_hub(data=tmp_path / "a", **CONFIG, **redis))
-        second = a_hub(data=tmp_path / "b", join=cluster_invite(first), **CONFIG, **redis)
+        first = await first_stack.enter_async_context(a_hub(**on_redis(tmp_path / "a"), **CONFIG))
+        second = a_hub(**on_redis(tmp_path / "b"), join=cluster_invite(first), **CONFIG)
         stage.hubs = [first, second := await stack.enter_async_context(second)]
         await start_worker(stage, -1)
         publisher = await stage.spoke(-1)

@@ -10,6 +10,7 @@ from broker.receipts import poll_receipts
 from broker.runtime.tasks import in_background
 from broker.spoke.files import failure
 from tests.hub.cluster.rig import invite_ticket
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, until
 from tests.spoke.files.rig import TOPIC, Window, a_rig, content, reaches
 
@@ -31,8 +32,8 @@ def steps(receipts):
 
 async def test_the_wait_ends_at_a_failure_at_any_hub_and_only_on_request(tmp_path):
     async with (
-        a_rig(tmp_path) as rig,
-        a_hub(join=invite_ticket(rig.hub, "realm").encode()) as far,
+        a_rig(tmp_path, **on_redis()) as rig,
+        a_hub(**on_redis(), join=invite_ticket(rig.hub, "realm").encode()) as far,
         connect(far.ticket, name="lima") as lima,
         in_background(lima.follow_file(TOPIC, tmp_path / "lima", fail)),
         in_background(rig.device.follow_file(TOPIC, rig.path, Window(rig.path))),

@@ -20,6 +20,7 @@ from tests.cli.rig import on_terminal
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import counts, devices, series  # noqa: F401
 from tests.hub.reports.steps_rig import boot
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, until
 from tests.spoke.files.rig import (
     ADMIN,
@@ -99,7 +100,10 @@ async def test_the_version_outlasts_restarts_and_retention_and_the_error_only_it
 
 
 async def test_in_a_cluster_the_version_follows_the_device_and_only_administrators_see_the_error(tmp_path):
-    async with administered(tmp_path) as rig, a_hub(join=cluster_invite(rig.hub), **ADMINS) as far:
+    async with (
+        administered(tmp_path, **on_redis()) as rig,
+        a_hub(**on_redis(), join=cluster_invite(rig.hub), **ADMINS) as far,
+    ):
         for seed, hub in enumerate([rig.hub, far]):
             await rig.send(content(seed), label=f"v{seed}")
             await boot(hub, rig.path, rig.admin, succeeds=True)
@@ -121,7 +125,7 @@ async def step_since(spoke, newest):
 
 @pytest.mark.slow
 async def test_the_start_of_a_step_outlasts_a_reconnect_a_restart_and_a_move(tmp_path):
-    async with administered(tmp_path, data=tmp_path / "data") as rig:
+    async with administered(tmp_path, **on_redis(tmp_path / "data")) as rig:
         await rig.send(content(1))
         newest = (await rig.sender.receipts(TOPIC)).newest
         async with booted(rig.hub, rig.path) as installer:
@@ -134,7 +138,10 @@ async def test_the_start_of_a_step_outlasts_a_reconnect_a_restart_and_a_move(tmp
             cut(rig.hub, "lima")
             await until(lambda: rig.hub.router.receipts.file_receipts(ext.node_id(KEY))[0].at > failed_at)
             assert await step_since(rig.admin, newest) == failed_at
-    async with administered(tmp_path, data=tmp_path / "data") as rig, a_hub(join=cluster_invite(rig.hub)) as far:
+    async with (
+        administered(tmp_path, **on_redis(tmp_path / "data")) as rig,
+        a_hub(**on_redis(), join=cluster_invite(rig.hub)) as far,
+    ):
         assert await step_since(rig.admin, newest) == failed_at
         await boot(far, rig.path, rig.admin, succeeds=False)
         assert await step_since(rig.admin, newest) == failed_at
@@ -143,7 +150,7 @@ async def test_the_start_of_a_step_outlasts_a_reconnect_a_restart_and_a_move(tmp
 
 
 async def test_a_hub_learns_the_version_of_a_device_that_has_moved_to_it(tmp_path):
-    async with administered(tmp_path) as rig, a_hub(join=cluster_invite(rig.hub)) as far:
+    async with administered(tmp_path, **on_redis()) as rig, a_hub(**on_redis(), join=cluster_invite(rig.hub)) as far:
         await rig.send(content(1), label="one")
         await boot(far, rig.path, rig.admin, succeeds=True)
         await rig.send(content(2))

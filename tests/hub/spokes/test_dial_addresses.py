@@ -10,6 +10,7 @@ import pytest
 from broker import Spoke, SpokeOptions, connect, keys
 from broker.errors import ConfigError, ValidationFailed
 from broker.protocol.ticket import Ticket
+from tests.redis.in_memory_rig import on_redis
 from tests.relay_server.rig import RelayRig
 from tests.rig import TIMEOUT, a_hub, until
 
@@ -159,10 +160,10 @@ async def test_a_missing_dial_file_is_a_config_error(tmp_path):
 
 
 async def test_a_hub_rejoins_its_cluster_by_the_short_form(tmp_path):
-    async with a_hub(data=tmp_path / "one") as one, as_admin(one) as admin:
+    async with a_hub(**on_redis(tmp_path / "one")) as one, as_admin(one) as admin:
         invite = (await admin.call("hub.invite", {"scopes": ["realm"]}))["ticket"]
         for join in (invite, short_form(invite)):
-            async with a_hub(data=tmp_path / "two", join=join) as two:
+            async with a_hub(**on_redis(tmp_path / "two"), join=join) as two:
                 assert [other.node_id for other in Ticket.decode(two.ticket).others] == [one.node_id]
 
 

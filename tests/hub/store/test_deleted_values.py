@@ -11,6 +11,7 @@ from tests.groups.rig import ADMIN
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.store.retention_rig import prompt_retention, start_hub
 from tests.hub.store.rig import retained
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, take, until
 
 __all__ = ["prompt_retention", "start_hub"]
@@ -127,16 +128,16 @@ async def test_a_deleted_value_affects_neither_readiness_nor_receipts_nor_live_s
             assert await live.settle(TIMEOUT) == "complete"
 
 
-async def test_a_hub_that_joins_later_reports_the_deleted_value_as_lost(tmp_path):
-    async with a_hub(data=tmp_path / "one", store={"bytes": 1 << 20}) as one:
+async def test_a_hub_that_joins_later_doubts_the_deleted_value_too(tmp_path):
+    async with a_hub(**on_redis(tmp_path / "one", bytes=1 << 20)) as one:
         async with connect(one.ticket) as spoke:
             await spoke.publish("t.kept", LARGE, confirm=True)
             await overflow(one, spoke, "t.lost")
-        async with a_hub(data=tmp_path / "two", join=cluster_invite(one)) as two, connect(two.ticket) as spoke:
-            topics = two.router.topics.by_name
-            await until(lambda: "t.lost" in topics and topics["t.lost"].is_replaced)
-            async with spoke.subscribe("t.lost", since="last") as events:
-                assert await events.settle(TIMEOUT) == "lost([1, 1])"
+        async with (
+            a_hub(**on_redis(tmp_path / "two", bytes=1 << 20), join=cluster_invite(one)) as two,
+            connect(two.ticket) as spoke,
+        ):
+            assert await doubted(spoke, "t.kept", "t.lost") == ["t.lost"]
 
 
 async def test_a_presence_event_that_is_deleted_for_space_counts_too(small_hub):

@@ -13,6 +13,7 @@ from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import TOPIC, reaches
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.rig import first_result, start_prometheus
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -35,8 +36,10 @@ broker.run(main(*sys.argv[1:]))
 
 async def test_ten_of_twenty_devices_are_killed_before_a_broadcast(tmp_path):
     async with AsyncExitStack() as stack:
-        a = await stack.enter_async_context(a_hub(http="127.0.0.1:0", data=tmp_path / "a"))
-        b = await stack.enter_async_context(a_hub(http="127.0.0.1:0", data=tmp_path / "b", join=cluster_invite(a)))
+        a = await stack.enter_async_context(a_hub(http="127.0.0.1:0", **on_redis(tmp_path / "a")))
+        b = await stack.enter_async_context(
+            a_hub(http="127.0.0.1:0", **on_redis(tmp_path / "b"), join=cluster_invite(a))
+        )
         run = stack.enter_context(ExitStack()).enter_context
         prometheus = run(start_prometheus(tmp_path, (a, b)))
         _, south, spare = (

@@ -21,9 +21,10 @@ from broker.monitoring.alerts.table import RULES
 from broker.monitoring.exposition import encode
 from broker.relay import RelayConfig, RelayServer
 from tests.cli.processes import Running, broker
-from tests.hub.cluster.rig import cluster_invite
+from tests.hub.cluster.rig import cluster_invite, keep_stopped_hubs
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.replay import FAILED, FILTERED, Target, fetch, names, parse, without_lag
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, cut, serving, spokes, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
@@ -272,9 +273,10 @@ async def test_a_service_keeps_losing_its_connection(expect):
     expect({"ConnectionChurn": "spoke:9464 lost 20 connections"}, **scrapes)
 
 
-async def test_a_peer_hub_is_unreachable(expect, tmp_path):
-    async with a_hub(data=tmp_path / "one") as hub:
-        async with a_hub(data=tmp_path / "two", name="west", join=cluster_invite(hub)):
+async def test_a_peer_hub_is_unreachable(expect, tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
+    async with a_hub(**on_redis(tmp_path / "one")) as hub:
+        async with a_hub(**on_redis(tmp_path / "two"), name="west", join=cluster_invite(hub)):
             await until(lambda: MetricValues(hub)("cluster_peer_up", peer="west"))
             together = scrape(hub)
         await until(lambda: not MetricValues(hub)("cluster_peer_up"))

@@ -20,6 +20,7 @@ from broker.spoke.files.share import Share
 from broker.spoke.files.target import Target
 from tests.hub.access.rig import NODE, SECRET, access, reload
 from tests.hub.cluster.rig import cluster_invite
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, a_peer, take, until
 from tests.spoke.files.exchange_rig import (
     CHANGED,
@@ -269,7 +270,10 @@ async def test_an_exchange_goes_on_after_a_restart_of_the_hub(tmp_path, withheld
 
 @pytest.mark.slow
 async def test_each_hub_of_a_cluster_serves_its_own_receivers(tmp_path):
-    async with a_fleet(tmp_path) as fleet, a_hub(join=cluster_invite(fleet.hub), topics=NARROW) as other:
+    async with (
+        a_fleet(tmp_path, **on_redis(tmp_path / "data")) as fleet,
+        a_hub(**on_redis(), join=cluster_invite(fleet.hub), topics=NARROW) as other,
+    ):
         await fleet.add()
         await fleet.send_once_linked(await fleet.add(ticket=other.ticket), await fleet.add(ticket=other.ticket))
         await fleet.send(CHANGED)

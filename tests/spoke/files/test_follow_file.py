@@ -18,6 +18,7 @@ from broker.spoke.files import fetcher, receiving
 from broker.spoke.files.events import EventFetcher
 from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import counts, devices  # noqa: F401
+from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, a_hub, cut, take, until
 from tests.spoke.files.rig import (
     BACKUP,
@@ -64,8 +65,8 @@ async def test_the_receipt_waits_for_the_installer_and_a_later_failure_withdraws
 @pytest.mark.parametrize("has_second_hub", [False, pytest.param(True, marks=pytest.mark.slow)])
 async def test_no_other_subscription_of_the_key_confirms_the_file(tmp_path, has_second_hub):
     async with (
-        a_rig(tmp_path) as rig,
-        a_hub(join=cluster_invite(rig.hub)) if has_second_hub else nullcontext(rig.hub) as hub,
+        a_rig(tmp_path, **on_redis() if has_second_hub else {}) as rig,
+        a_hub(**on_redis(), join=cluster_invite(rig.hub)) if has_second_hub else nullcontext(rig.hub) as hub,
         booted(rig.hub, rig.path) as installer,
     ):
         async with connect(hub.ticket, name="lima", secret=KEY) as twin, twin.subscribe("fleet.>") as events:
@@ -82,8 +83,8 @@ async def test_no_other_subscription_of_the_key_confirms_the_file(tmp_path, has_
 @pytest.mark.slow
 async def test_a_withdrawal_at_another_hub_holds_after_both_have_restarted(tmp_path):
     async with (
-        a_rig(tmp_path, data=tmp_path / "a") as rig,
-        a_hub(data=tmp_path / "b", join=cluster_invite(rig.hub)) as b,
+        a_rig(tmp_path, **on_redis(tmp_path / "a")) as rig,
+        a_hub(**on_redis(tmp_path / "b"), join=cluster_invite(rig.hub)) as b,
     ):
         await rig.send(content(1))
         for hub, wanted in (rig.hub, "received"), (b, "behind"):
@@ -91,7 +92,7 @@ async def test_a_withdrawal_at_another_hub_holds_after_both_have_restarted(tmp_p
                 installer.finish(succeeds=hub is not b)
                 await until_status(rig.sender, wanted)
         await rig.device.receive_file(TOPIC, rig.path)
-    async with a_hub(data=tmp_path / "a") as a, a_hub(data=tmp_path / "b"), connect(a.ticket) as operator:
+    async with a_hub(**on_redis(tmp_path / "a")) as a, a_hub(**on_redis(tmp_path / "b")), connect(a.ticket) as operator:
         await until_status(operator, "offline")
         await until_status(operator, "received", "device")
 
