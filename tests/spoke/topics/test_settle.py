@@ -95,7 +95,7 @@ async def test_events_are_pending_while_the_streams_wait_for_the_choice_of_a_mod
 
 @CARRIERS
 @pytest.mark.slow
-async def test_throttled_events_that_another_hub_has_acknowledged_are_pending(tmp_path, carrier):
+async def test_throttled_events_that_another_hub_has_acknowledged_come_from_the_log(tmp_path, carrier):
     async with (
         two_hubs(tmp_path) as (one, two),
         spoke(one) as publisher,
@@ -107,7 +107,5 @@ async def test_throttled_events_that_another_hub_has_acknowledged_are_pending(tm
         await until(lambda: events.queued)
         with throttling(two, "t"):
             await publisher.publish("t", 2, confirm=True)
-            await until(lambda: two.router.throttle.bytes)
-            assert await events.settle(BRIEFLY) == "pending"
-        assert (await events.settle(TIMEOUT)).startswith(WHOLE)
-        assert events.queued == 2
+            assert (await events.settle(TIMEOUT)).startswith(WHOLE)
+            assert events.queued == 2
