@@ -11,11 +11,11 @@ __all__ = ["check_delivery_order"]
 
 def check_delivery_order(run):
     checker = run.checker
-    if len(run.hubs) > 1:
+    if "failures of Redis" in checker.counts:  # each hub then has its own order
         return
     history = checker.verdicts.by_process[run.hubs["h1"].name]
     has_one_history = len(checker.verdicts.histories) == 1 and not history.accepted_twice
-    unstored = {history.log[index] for index in history.unstored}
+    unstored = {history.log[index] for index in history.unstored} | history.uncommitted_at_crashes
 
     def describe(event):
         return f"{event[1]} of {run.names[event[0][1]]}"
@@ -31,6 +31,8 @@ def check_delivery_order(run):
         if not has_one_history:
             continue
         exempt = one.read_without_hub | (set() if one.since == "last" else unstored)
+        if run.redis:
+            exempt |= run.gossip.without_hub
         read = [event for event in one.in_order_read if event[0][0] == topic and event in history.index]
         for before, after in pairwise(event for event in read if event not in exempt):
             if history.index[before] > history.index[after]:

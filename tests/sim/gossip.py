@@ -103,6 +103,8 @@ class Gossip:
         self.counts: dict[str, int] = {}
         self.published_up_to: dict[tuple[str, str, str], int] = {}
         """The highest number of each sequence that was published to a swarm."""
+        self.without_hub: set[tuple[tuple[str, str, str], int]] = set()
+        """The events that their own publisher has put into a swarm, because its hub was away."""
 
     def count(self, what: str, more: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + more
@@ -301,6 +303,8 @@ class SimSwarm:
         self._open.append((author or self.endpoint.node_id, epoch, first_seq, list(frames)))
         key, last = (self.topic, author or self.endpoint.node_id, epoch), first_seq + len(frames) - 1
         self.gossip.published_up_to[key] = max(last, self.gossip.published_up_to.get(key, 0))
+        if author is None:
+            self.gossip.without_hub.update((key, seq) for seq in range(first_seq, last + 1))
         self._waiting += len(frames)
         if not self._closing:
             self._closing = True

@@ -366,6 +366,9 @@ class Run:
             self.world.after(down, lambda: self._start_spoke(spec, process, resume=resume))
         else:
             self.call_checker.hub_ended_calls += len(process.router.calls)  # they end with the process; callers notice
+            if self.redis:
+                history, accepted = self.redis.history, self.checker.accepted_by.get(process.name, ())
+                history.uncommitted_at_crashes.update(one for one in accepted if one not in history.index)
             self.world.after(down, lambda: self._start_hub(who))
 
     def do_depart(self, who: str) -> None:

@@ -53,6 +53,8 @@ class HubHistory:
         """Events that the hub accepted a second time, because it had forgotten them."""
         self.overtaken: dict[int, set[tuple[Key, int]]] = {}
         """By watermark, the events that a hub on a shared log had accepted before it, and that lie after it."""
+        self.uncommitted_at_crashes: set[tuple[Key, int]] = set()
+        """The events that a hub on a shared log had accepted, and that the log lacked when that hub was killed."""
         self.unstored: set[int] = set()
         """Indexes of the log entries that a crash lost before they were stored, and thus before they were
         acknowledged."""
