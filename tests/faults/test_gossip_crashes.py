@@ -14,6 +14,8 @@ import pytest
 from tests.cli.processes import COMMAND, environment
 from tests.faults.gossip_rig import ProcessLauncher, metric, numbers, published, until
 from tests.faults.rig import faked
+from tests.redis.rig import server  # noqa: F401 - a fixture
+from tests.redis.servers import RedisServer
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]
 
@@ -141,10 +143,10 @@ def test_a_joiner_in_mid_flood_whose_bootstrap_peers_are_gone(place: ProcessLaun
         assert sub.verdict(publishers, TIMEOUT) == [0]
 
 
-def test_two_hubs_one_of_them_killed(place: ProcessLauncher) -> None:
+def test_two_hubs_one_of_them_killed(place: ProcessLauncher, server: RedisServer) -> None:  # noqa: F811
     count = 2_000
-    one, ready = place.hub("one")
-    _, other = place.hub("two", "--join", cluster_invite(place, ready["ticket"]))
+    one, ready = place.hub("one", BROKER_STORE_ENGINE=server.url)
+    _, other = place.hub("two", "--join", cluster_invite(place, ready["ticket"]), BROKER_STORE_ENGINE=server.url)
     subs = [place.sub(f"s{n}", at["ticket"], 2 * count) for n, at in enumerate((ready, ready, other))]
     wait_for_members(other, 1)
     pubs = [place.pub(f"author{n}", at["ticket"], count, "--rate", 200) for n, at in enumerate((ready, other))]

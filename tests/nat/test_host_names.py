@@ -15,6 +15,7 @@ from broker.lab.network import run_command
 from broker.protocol.ticket import Ticket
 from tests.cli.processes import COMMAND
 from tests.faults.gossip_rig import START_TIMEOUT, Program, a_network, until
+from tests.redis.servers import DURABLE, PASSWORD, RedisServer
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(240)]  # up to eight processes start one after another
 
@@ -118,21 +119,30 @@ def test_a_running_hub_changes_its_address_and_deployed_tickets_keep_working(sit
     until(lambda: site.ticket("one").addrs == (f"{new}:4433",), START_TIMEOUT, lambda: hub.errors)
 
 
+@pytest.fixture
+def on_redis(tmp_path):
+    """The options of a hub that stores in a Redis, whose Unix socket can be reached from every network namespace."""
+    with RedisServer(tmp_path / "redis", *DURABLE, "unixsocket socket") as server:
+        config = tmp_path / "hub.toml"
+        config.write_text(f'[store]\nengine = "unix://:{PASSWORD}@{server.folder}/socket"\n')
+        yield "--config", config
+
+
 @pytest.mark.extended
-def test_two_hubs_swap_addresses_while_a_spoke_keeps_running(site):
-    hubs = [site.hub("one")]
+def test_two_hubs_swap_addresses_while_a_spoke_keeps_running(site, on_redis):
+    hubs = [site.hub("one", *on_redis)]
     invite = site.run(
         "one", "invite", site.ticket("one").encode(), "--key", site.folder / "one/admin.key", "--scopes", "realm"
     )
     subscriber = site.subscriber(site.ticket("one"))
-    hubs.append(site.hub("two", "--join", invite))
+    hubs.append(site.hub("two", "--join", invite, *on_redis))
     only_two = Ticket.at(site.ticket("two").place())
 
     for hub in hubs:
         hub.send(signal.SIGTERM)
     assert [hub.status(START_TIMEOUT) for hub in hubs] == [0, 0]
     site.move(one=site.addresses["two"], two=site.addresses["one"])
-    hubs = [site.hub("two", "--join", invite), site.hub("one")]
+    hubs = [site.hub("two", "--join", invite, *on_redis), site.hub("one", *on_redis)]
 
     until(lambda: 2 in subscriber.rows(), START_TIMEOUT, lambda: subscriber.errors)
     site.run("user", "pub", only_two.encode(), "news", '"swapped"')

@@ -10,7 +10,7 @@ import signal
 import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from tests.faults.storm.plan import Fault, Plan, Program, Rollback
 from tests.faults.storm.proxy import UdpProxy
 from tests.faults.storm.records import Record, Row, read
 from tests.faults.storm.restores import move, put_back, snapshot
+from tests.redis.servers import DURABLE, RedisServer
 
 __all__ = ["last_release", "storm"]
 
@@ -253,14 +254,22 @@ async def roll_back(plan: Rollback, hub: HubProcess, record: Record, turn: async
 async def processes(
     plan: Plan, folder: Path, record: Record
 ) -> AsyncIterator[tuple[list[HubProcess], list[ProgramProcess]]]:
-    """Yield the hub and client processes of a plan, not yet started, and kill them all on exit."""
-    hubs = [HubProcess(f"hub{n}", folder, record, config) for n, config in enumerate(plan.hubs)]
+    """Yield the hub and client processes of a plan, not yet started, and kill them all on exit.
+
+    The hubs of a cluster share a Redis server, which has no faults.
+    """
+    servers = ExitStack()
+    shared = {}
+    if len(plan.hubs) > 1:
+        shared["store_engine"] = servers.enter_context(RedisServer(folder / "redis", *DURABLE)).url
+    hubs = [HubProcess(f"hub{n}", folder, record, config | shared) for n, config in enumerate(plan.hubs)]
     programs = [ProgramProcess(one, folder, record, hubs[one.hub], plan.seed) for one in plan.programs]
     try:
         yield hubs, programs
     finally:
         for one in (*programs, *hubs):
             one.signal(signal.SIGKILL)
+        servers.close()
         for one in programs:
             one.close_proxy()
         for one in (*programs, *hubs):
