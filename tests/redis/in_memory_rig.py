@@ -29,6 +29,7 @@ from fakeredis._socket._resp import extract_command
 from lupa.lua51 import LuaRuntime, lua_type
 
 from broker import keys
+from broker.hub.cluster import membership
 from broker.redis.server import RedisFails, Server
 
 DURABLE = {b"appendonly": b"yes", b"appendfsync": b"always", b"no-appendfsync-on-rewrite": b"no"}
@@ -130,6 +131,8 @@ def on_redis(data=None, *, server="", **store):
     A hub without the data directory ``data`` gets a key file, because Redis needs a lasting identity.
     """
     if server not in _servers_of_test:
+        # A joining hub waits for the next renewal of the others, which would add half a second to each test.
+        _test_stack.enter_context(patch.multiple(membership, RENEW_INTERVAL=0.05, JOIN_POLL_INTERVAL=0.01))
         _servers_of_test[server] = _test_stack.enter_context(MemoryRedis())
     store = {"engine": _servers_of_test[server].url, **store}
     if data is not None:

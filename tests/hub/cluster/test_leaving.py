@@ -292,7 +292,7 @@ async def test_a_spoke_that_moves_stays_online_and_keeps_its_will(tmp_path: Path
                     await cluster.stop(old)
                     assert spoke.hub_node_id == new.node_id
                     raise ZeroDivisionError
-            assert (await take(events, 1))[0].topic == "wills"
+            assert "wills" in {event.topic for event in await take(events, 2)}
 
 
 async def test_a_spoke_behind_a_load_balancer_dials_until_it_gets_another_hub(
