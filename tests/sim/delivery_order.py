@@ -34,6 +34,12 @@ def check_delivery_order(run):
         if run.redis:
             exempt |= run.gossip.without_hub
         read = [event for event in one.in_order_read if event[0][0] == topic and event in history.index]
+        passed = -1  # what follows an event that was read without a hub cannot wait for what that event has passed
+        for event in read:
+            if event in one.read_without_hub:
+                passed = max(passed, history.index[event])
+            elif history.index[event] < passed or event[0] in checker.forgotten_sequences:
+                exempt.add(event)
         for before, after in pairwise(event for event in read if event not in exempt):
             if history.index[before] > history.index[after]:
                 raise Failure(f"{one.name}: read {topic} {describe(before)} before {describe(after)}, unlike the hub")

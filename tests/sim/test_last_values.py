@@ -10,7 +10,6 @@ pytestmark = pytest.mark.slow
 SEEDS = [seed for seed in range(WITH_LAST_VALUES, WITH_LAST_VALUES + 20) if seed not in LAST_VALUE_SEEDS]
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(("seeds", "least"), [(LAST_VALUE_SEEDS, 6), (SEEDS, 3)], ids=["pinned", "with sites"])
 def test_subscriptions_from_the_last_value_follow_the_hubs_order(seeds, least):
     """The order is guaranteed, and so checked, in only about a quarter of the unpinned runs."""

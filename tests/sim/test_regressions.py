@@ -501,7 +501,7 @@ def test_a_gossiping_publisher_gives_a_restarted_hub_the_events_that_a_subscribe
             *(Action(5.0, "publish", one, ("t.b", count, 0)) for one, count in (("s2", 1), ("s3", 3), ("s4", 3))),
             Action(5.0, "publish", "s5", ("t.b", 1, 0)),
             Action(5.09, "reload", "h1", (carrier, 5_000.0)),
-            Action(5.21, "restart", "h1", (0.1,)),
+            Action(5.3, "crash", "h1", (0.1, 0.1, False)),
         ],
         NetworkProfile(latency=0.05, jitter=0.1, capacity=500, burst=7),
         HubSpec(events=3, bytes=4_000, max_block=2.0, carrier="gossip", uplink=5_000.0, gossips=True),

@@ -770,9 +770,11 @@ def _with_predecessors(state: TopicState, publisher: str, epoch: str, first: int
     """Put ``topic.repaired`` before each run of a sequence's events from the number ``first`` on that the ring has.
     Events that wait in front of the ring have no place in the hub's order yet."""
     sequence = state.ring.sequences.get(publisher, epoch)
+    if sequence is None:
+        return frames
     marked: list[bytes] = []
     rest = iter(frames)
-    for begin, end, previous in state.ring.runs_of(sequence, first, len(frames)) if sequence else ():
+    for begin, end, previous in state.ring.runs_of(sequence, first, len(frames)):
         marked += (
             RepairedMessage(state.topic, publisher, epoch, begin, end, previous).frame(),
             *islice(rest, end + 1 - begin),

@@ -8,9 +8,8 @@ the hub's last event a second time if that is another one than its own.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
-from broker.protocol.messages import LastMessage
 from broker.protocol.topics.positions import Origin
 
 __all__ = ["LastValues"]
@@ -23,6 +22,14 @@ WAITS: Final = (1.0, 2.0, 4.0, 8.0, 16.0, *[60.0] * 15)
 """Seconds between the questions, while the hub lacks events that publishers may yet resend."""
 PATIENT_QUESTIONS: Final = 5
 """The number of questions after which an event that never reached the hub gives way to the hub's last one."""
+
+
+class Question(NamedTuple):
+    """What to ask the hub about a topic, with the fields of ``topic.last``."""
+
+    topic: str
+    had: list[Origin]
+    anyway: bool
 
 
 @dataclass(slots=True)
@@ -75,7 +82,7 @@ class LastValues:
     def next_due(self) -> float | None:
         return min(doubt.due for doubt in self._doubts.values()) if self._doubts else None
 
-    def due_questions(self, now: float, subscription: str) -> list[LastMessage]:
+    def due_questions(self, now: float) -> list[Question]:
         """Return the questions to send now."""
         questions = []
         for topic, doubt in list(self._doubts.items()):
@@ -87,9 +94,9 @@ class LastValues:
             doubt.due = now + WAITS[doubt.questions]
             doubt.questions += 1
             last = doubt.asked_about = self._last[topic]
-            had = [*((*key, seq) for key, seq in self._earlier.get(topic, {}).items()), last]
+            had = [*(Origin(*key, seq) for key, seq in self._earlier.get(topic, {}).items()), last]
             anyway = doubt.is_unordered and doubt.questions > PATIENT_QUESTIONS
-            questions.append(LastMessage(topic, subscription, had, anyway))
+            questions.append(Question(topic, had, anyway))
         return questions
 
     def on_settled(self, topic: str) -> None:

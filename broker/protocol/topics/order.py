@@ -13,9 +13,9 @@ An event that waits here counts as missing, and so does its predecessor. The usu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final, NamedTuple
 
@@ -113,6 +113,12 @@ class HubOrder:
         self._serials = count()
         self.held: dict[Key, list[tuple[int, int, Arrival]]] = {}
         """By sequence, a heap of the waiting events, each entry with its first number and its place in arrival."""
+        self._turns: list[tuple[int, Key]] = []
+        """A heap of the sequences whose waiting events may be next, by the arrival of their first."""
+        self._has_turn: set[Key] = set()
+        self._waiters: dict[Key, tuple[int, dict[Key, None]]] = {}
+        """For each sequence that the others wait for, its next number at that time, and those sequences."""
+        self._had_hub = True
         self.streams: dict[str, Origin | None] = {}
         """The topics whose next event on the stream may have to wait, each with its predecessor. None means that the
         stream has a hole, and is of no use until the hub has rewound it."""
@@ -184,24 +190,38 @@ class HubOrder:
         if not (held and held[0][2].contains(arrival)):  # as when the hub has answered a request for them
             self._bytes_left -= arrival.cost
             heappush(held, (arrival.first, next(self._serials), arrival))
+            self._give_turns([arrival.key])
 
     def take_next(self) -> Iterator[Arrival]:
         """Remove and yield the waiting events as they become next. Deliver each before taking another.
 
         After a loss, several can be next. They most likely arrived in the hub's order.
         """
-        turns = [(held[0][1], key) for key, held in self.held.items()]
-        heapify(turns)
-        blocked: dict[Key, list[Key]] = {}
-        while turns:
-            _, key = heappop(turns)
-            if key in self.held and (arrival := self._take_if_next(key, blocked)):
+        if self._had_hub != self._has_hub():
+            self._had_hub = not self._had_hub
+            self._give_turns(self.held)
+        next_seq = self._sequences.next_seq
+        for key in [key for key, (seq, _) in self._waiters.items() if next_seq(key) != seq]:
+            self._give_turns(self._waiters.pop(key)[1])
+        while self._turns:
+            _, key = heappop(self._turns)
+            self._has_turn.remove(key)
+            if key in self.held and (arrival := self._take_if_next(key)):
                 yield arrival
-                for other in (key, *blocked.pop(key, ())):
-                    if other in self.held:
-                        heappush(turns, (self.held[other][0][1], other))
+                self._give_turns([key, *self._waiters.pop(key, (0, ()))[1]])
+        if not self.held:
+            self._waiters.clear()
 
-    def _take_if_next(self, key: Key, blocked: dict[Key, list[Key]]) -> Arrival | None:
+    def _give_turns(self, keys: Iterable[Key]) -> None:
+        for key in keys:
+            if key in self.held and key not in self._has_turn:
+                self._has_turn.add(key)
+                heappush(self._turns, (self.held[key][0][1], key))
+
+    def _wait_for(self, awaited: Key, key: Key) -> None:
+        self._waiters.setdefault(awaited, (self._sequences.next_seq(awaited), {}))[1][key] = None
+
+    def _take_if_next(self, key: Key) -> Arrival | None:
         """Take a sequence's next events, or else note for which sequences they wait. Copies may differ in that."""
         held = self.held[key]
         expected = self._sequences.next_seq(key)
@@ -214,9 +234,10 @@ class HubOrder:
                 self._bytes_left += found.cost
             else:
                 passed.append(entry)
-                blocked.setdefault(awaited, []).append(key)
+                self._wait_for(awaited, key)
         for entry in passed:
             heappush(held, entry)
+        self._wait_for(key, key)
         self._drop_if_empty(key)
         return found
 
@@ -232,6 +253,7 @@ class HubOrder:
                 *_, arrival = heappop(self.held[key])
                 self._bytes_left += arrival.cost
                 self._drop_if_empty(key)
+                self._give_turns([key])
                 yield arrival._replace(is_ordered=False)
 
     # Repairs.
@@ -240,6 +262,7 @@ class HubOrder:
         """Record that the hub no longer has some events, and return the ranges of them that do not wait here."""
         if (key := lost[:3]) in self.held:
             self._lacked[key] = max(lost.last, self._lacked.get(key, 0))
+            self._give_turns([key])
         return list(self._without_held(lost, after=0))
 
     def to_request(self, repair: Repair) -> Iterator[Repair]:

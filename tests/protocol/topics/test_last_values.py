@@ -23,12 +23,12 @@ def test_only_topics_with_several_publishers_are_doubted_after_an_unknown_histor
         values.on_delivered(topic, origin)
     assert values.next_due() is None
     values.on_unknown_history()
-    assert [(one.topic, one.had) for one in values.due_questions(0.0, "s")] == [("two", [A, B])]
+    assert [(one.topic, one.had) for one in values.due_questions(0.0)] == [("two", [A, B])]
 
 
 def test_the_hubs_last_event_is_taken_again_unless_a_newer_one_has_come():
     values = after_an_outage()
-    values.due_questions(0.0, "s")
+    values.due_questions(0.0)
     assert (values.is_repeated("t", A), values.is_repeated("t", B)) == (True, False)
     values.on_delivered("t", B._replace(seq=2))
     assert not values.is_repeated("t", A)
@@ -40,7 +40,7 @@ def test_the_questions_lose_patience_and_then_end():
     values = after_an_outage()
     asked = []
     while (now := values.next_due()) is not None:
-        asked += [one.anyway for one in values.due_questions(now, "s")]
+        asked += [one.anyway for one in values.due_questions(now)]
     assert asked == [False] * PATIENT_QUESTIONS + [True] * (len(WAITS) - PATIENT_QUESTIONS)
 
 
@@ -52,4 +52,4 @@ def test_the_oldest_topics_and_publishers_are_forgotten(monkeypatch):
         values.on_delivered("busy", origin)
     values.on_delivered("third", A)
     values.on_unknown_history()
-    assert [(one.topic, one.had) for one in values.due_questions(0.0, "s")] == [("busy", origins[-MAX_EARLIER - 1 :])]
+    assert [(one.topic, one.had) for one in values.due_questions(0.0)] == [("busy", origins[-MAX_EARLIER - 1 :])]
