@@ -41,6 +41,7 @@ def check_delivery_order(run):
             elif history.index[event] < passed or event[0] in checker.forgotten_sequences:
                 exempt.add(event)
         for before, after in pairwise(event for event in read if event not in exempt):
-            if history.index[before] > history.index[after]:
+            between = history.log[history.index[after] : history.index[before]]
+            if between and not any(seq in one.lost.get(key, ()) for key, seq in between):
                 raise Failure(f"{one.name}: read {topic} {describe(before)} before {describe(after)}, unlike the hub")
         checker.count("subscriptions in the hub's order")

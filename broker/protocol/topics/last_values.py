@@ -1,6 +1,6 @@
 """Finds the topics on which a ``since="last"`` subscription may have ended on another event than the hub's last.
 
-That takes a hub that was away. Events that went by gossip meanwhile, or that a hub without a store is sent again, get
+That takes a loss, or a hub that was away. Events that went by gossip meanwhile, or that a hub without a store is sent again, get
 their order only afterwards. The subscription has had them all by then, so it asks the hub (``topic.last``), and takes
 the hub's last event a second time if that is another one than its own.
 """
@@ -70,6 +70,10 @@ class LastValues:
         """Record that no hub has given a topic's newest event its place."""
         self._doubts[topic] = _Doubt(is_unordered=True)
 
+    def on_loss(self, topic: str) -> None:
+        """Doubt a topic on which events wait for lost ones, because nothing orders those across the loss."""
+        self._doubts.setdefault(topic, _Doubt())
+
     def _forget(self, topic: str) -> None:
         del self._last[topic]
         self._earlier.pop(topic, None)
@@ -88,7 +92,7 @@ class LastValues:
         for topic, doubt in list(self._doubts.items()):
             if doubt.due > now:
                 continue
-            if doubt.questions == len(WAITS):
+            if doubt.questions == len(WAITS) or topic not in self._last:
                 del self._doubts[topic]
                 continue
             doubt.due = now + WAITS[doubt.questions]
@@ -101,10 +105,10 @@ class LastValues:
 
     def on_settled(self, topic: str) -> None:
         """Record the hub's answer that it has all events of a topic, and ends on the one that it was asked about."""
-        if (doubt := self._doubts.get(topic)) is not None and doubt.asked_about == self._last[topic]:
+        if (doubt := self._doubts.get(topic)) is not None and doubt.asked_about == self._last.get(topic):
             del self._doubts[topic]
 
     def is_repeated(self, topic: str, origin: Origin) -> bool:
         """Return whether to deliver again the event that the hub has sent as its last. A newer one makes it stale."""
         doubt = self._doubts.get(topic)
-        return doubt is not None and doubt.asked_about == self._last[topic] != origin
+        return doubt is not None and doubt.asked_about == self._last.get(topic) != origin
