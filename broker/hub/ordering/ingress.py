@@ -15,7 +15,7 @@ from broker.hub.ordering.context import OrderingContext
 from broker.hub.ordering.repairs import Key, RepairRequests
 from broker.hub.store.early import EarlyEvents
 from broker.hub.topics.lagging import Span
-from broker.hub.topics.state import IngressHandler, RangeResult, TopicState, lost_frame
+from broker.hub.topics.state import IngressHandler, TopicState, lost_frame
 from broker.protocol.topics.positions import check_seq
 from broker.protocol.topics.sequence import MAX_TRACKERS, Sequences
 
@@ -27,9 +27,6 @@ Item = tuple[Key, int, bytes]
 REPAIR_DELAY: Final = 0.25
 """Seconds that the hub waits before it requests events that are missing from a topic. Events have several paths, so
 most gaps close by themselves."""
-MAX_HELD_EVENTS_PER_REPAIR: Final = 64
-"""The most out-of-order events, held while the hub waits for earlier ones, that it includes in one response to a
-subscriber's request for missing events."""
 
 
 class OrderedIngress(IngressHandler):
@@ -183,16 +180,11 @@ class OrderedIngress(IngressHandler):
             for key, known in self.heads_beyond_ring().items()
         }
 
-    def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """Read a publisher's out-of-order events between ``first`` and ``last``, for a subscriber that requests them.
+    def lost_beyond_ring(self, key: Key, first: int, last: int) -> list[tuple[int, int]]:
+        return self.sequences.lost_between((self.topic, *key), first, last)
 
-        Such events wait outside the topic's ring buffer until the missing earlier ones arrive. The hub may go on
-        requesting those earlier events for as long as the subscriber goes on requesting this range.
-        """
-        items, lost, following = self.sequences.held_and_lost(
-            self.topic, publisher, epoch, first, last, MAX_HELD_EVENTS_PER_REPAIR
-        )
-        return [frame for _, _, frame in items], lost, following
+    def holds_behind_gap(self, key: Key, first: int, last: int) -> bool:
+        return self.sequences.holds_any((self.topic, *key), first, last)
 
     def on_events_expected(self, key: Key, seq: int) -> None:
         """Send a publisher's newest sequence number to the other hubs, which may have missed its events."""

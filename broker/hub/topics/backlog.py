@@ -231,7 +231,7 @@ class Backlog(LaggingSubscribers):
             (*key, *lost)
             for key, (_, _, last) in state.announced.items()
             if ring.newest(*key) < last and state.publishers.get(key) not in self._sessions
-            for lost in state.ingress.read_beyond_ring(*key, ring.newest(*key) + 1, last)[1]
+            for lost in state.ingress.lost_beyond_ring(key, ring.newest(*key) + 1, last)
         ]
         if tails and self.try_send(replay.peer, [lost_frame(state.topic, *span) for span in tails]):  # or else it asks
             self.count_lost(state, replay.peer, tails)

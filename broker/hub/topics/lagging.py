@@ -729,7 +729,7 @@ class LaggingSubscribers:
         """Read a publisher's events ``first`` to ``last`` from the hub's memory, stopping at the size of one batch."""
         frames, missing = state.ring.read_range(publisher, epoch, first, last, MAX_READ_EVENTS)
         if not frames and not missing:
-            return state.ingress.read_beyond_ring(publisher, epoch, first, last)
+            return [], state.ingress.lost_beyond_ring((publisher, epoch), first, last), last + 1
         size = 0
         for fit, frame in enumerate(frames):
             size += len(frame)
@@ -767,8 +767,7 @@ class LaggingSubscribers:
 
 
 def _with_predecessors(state: TopicState, publisher: str, epoch: str, first: int, frames: list[bytes]) -> list[bytes]:
-    """Put ``topic.repaired`` before each run of a sequence's events from the number ``first`` on that the ring has.
-    Events that wait in front of the ring have no place in the hub's order yet."""
+    """Put ``topic.repaired`` before each run of a sequence's events from the number ``first`` on."""
     sequence = state.ring.sequences.get(publisher, epoch)
     if sequence is None:
         return frames
@@ -779,4 +778,4 @@ def _with_predecessors(state: TopicState, publisher: str, epoch: str, first: int
             RepairedMessage(state.topic, publisher, epoch, begin, end, previous).frame(),
             *islice(rest, end + 1 - begin),
         )
-    return [*marked, *rest]
+    return marked

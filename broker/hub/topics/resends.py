@@ -102,11 +102,13 @@ class Resends:
         return False
 
     def answer(self, peer: int, gap: Repair) -> None:
-        """Answer a subscriber's request for missing events that the hub has not received either: report them as still
-        being resent by their publisher, or as lost."""
+        """Answer a subscriber's request for missing events that are not in the ring: report them as still on their
+        way, or as lost."""
         topic, publisher, epoch, first, last = gap
         state = self._registry.by_name.get(topic)
         key = (publisher, epoch)
+        if state and peer in self._lagging.supports_pending and state.ingress.holds_behind_gap(key, first, last):
+            self._lagging.send_now(peer, [PendingMessage(*gap).frame()])
         if state is None or key not in state.announced or (resend := state.resends.get(key)) is None:
             return
         if (received := state.ring.newest(*key)) > resend.received:

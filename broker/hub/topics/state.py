@@ -124,10 +124,13 @@ class IngressHandler:
         """Return where a new live subscriber starts in the sequences whose missing events are known to be old."""
         return {}
 
-    def read_beyond_ring(self, publisher: str, epoch: str, first: int, last: int) -> RangeResult:
-        """Return those of a publisher's events ``first`` to ``last`` that this handler holds and has not yet appended
-        to the topic's ring buffer."""
-        return [], [], first
+    def lost_beyond_ring(self, key: tuple[str, str], first: int, last: int) -> list[tuple[int, int]]:
+        """Return the ranges of a sequence's events ``first`` to ``last`` that this handler has given up on."""
+        return []
+
+    def holds_behind_gap(self, key: tuple[str, str], first: int, last: int) -> bool:
+        """Return whether any of those events waits for an earlier one. It has no place in the hub's order yet."""
+        return False
 
     def is_under_way(self, key: tuple[str, str], first: int, last: int) -> bool:
         """Return whether gossip is probably about to bring a swarm member the events that it requests."""

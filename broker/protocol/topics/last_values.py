@@ -1,8 +1,8 @@
 """Finds the topics on which a ``since="last"`` subscription may have ended on another event than the hub's last.
 
-That takes a loss, or a hub that was away. Events that went by gossip meanwhile, or that a hub without a store is sent again, get
-their order only afterwards. The subscription has had them all by then, so it asks the hub (``topic.last``), and takes
-the hub's last event a second time if that is another one than its own.
+That takes a loss, or a hub that was away. Events that went by gossip meanwhile, or that a hub without a store is sent
+again, get their order only afterwards. The subscription has had them all by then, so it asks the hub (``topic.last``),
+and takes the hub's last event a second time if that is another one than its own.
 """
 
 from __future__ import annotations
