@@ -250,6 +250,7 @@ class HubOrder:
         """Remove and yield the first waiting events of each sequence for which the hub has failed to answer."""
         for key in [key for key in self.held if self._sequences.requests(key) > MAX_REQUESTS]:
             if key in self.held:
+                self._lacked[key] = max(one.last for *_, one in self.held[key])  # the others await no copy either
                 *_, arrival = heappop(self.held[key])
                 self._bytes_left += arrival.cost
                 self._drop_if_empty(key)
@@ -263,18 +264,18 @@ class HubOrder:
         if (key := lost[:3]) in self.held:
             self._lacked[key] = max(lost.last, self._lacked.get(key, 0))
             self._give_turns([key])
-        return list(self._without_held(lost, after=0))
+        return list(self._without_held(lost, lambda _arrival: True))
 
     def to_request(self, repair: Repair) -> Iterator[Repair]:
-        """Split a request for missing events around those that only wait here."""
-        is_patient = self._sequences.requests(repair[:3]) <= PATIENT_REQUESTS
-        return self._without_held(repair, after=0 if is_patient else repair.first)
+        """Split a request for missing events around those that only wait here, and not for the hub's copy."""
+        after = 0 if self._sequences.requests(repair[:3]) <= PATIENT_REQUESTS else repair.first
+        return self._without_held(repair, lambda one: one.first > after and (one.is_ordered or not self._has_hub()))
 
-    def _without_held(self, events: Repair, after: int) -> Iterator[Repair]:
-        """Yield the parts of a range that are in no waiting run which begins after the number ``after``."""
+    def _without_held(self, events: Repair, counts: Callable[[Arrival], bool]) -> Iterator[Repair]:
+        """Yield the parts of a range that are in no waiting run for which ``counts`` is true."""
         first = events.first
         for *_, held in sorted(self.held.get(events[:3], ())):
-            if after < held.first <= events.last:
+            if held.first <= events.last and counts(held):
                 if first < held.first:
                     yield events._replace(first=first, last=held.first - 1)
                 first = max(first, held.last + 1)

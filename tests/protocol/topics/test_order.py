@@ -99,3 +99,14 @@ def test_a_waiting_event_is_requested_in_the_end_and_stops_waiting_if_the_hub_do
         requested.append(list(subscriber.order.to_request(repair)) == [repair])
     assert requested == [False, False, True, True, True]
     assert [one.first for one in subscriber.order.take_overdue()] == [1]
+
+
+def test_events_that_bypassed_the_hub_are_requested_all_at_once_and_stop_waiting_together():
+    subscriber = Subscriber()
+    subscriber.offer(*(run(ANN, seq, is_ordered=False) for seq in range(1, 6)))
+    for _ in range(MAX_REQUESTS + 1):
+        (repair,) = subscriber.sequences.due_repairs(subscriber.sequences.next_due())
+        assert list(subscriber.order.to_request(repair)) == [Repair(*ANN, 1, 5)]
+    (first,) = subscriber.order.take_overdue()
+    subscriber.sequences.on_run(*ANN, first.first, first.events, 0.0)
+    assert subscriber.offer() == ["a2", "a3", "a4", "a5"]
