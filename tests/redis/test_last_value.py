@@ -76,16 +76,17 @@ async def test_a_device_that_moves_to_another_hub_catches_up_in_order(two):
 
 
 @pytest.mark.parametrize("outage", ["kill", "freeze"])
-async def test_delivery_goes_on_without_redis_except_to_subscribers_of_last_values(two, server, outage):
+async def test_delivery_goes_on_without_redis_except_to_subscribers_of_last_values(two, server, outage, caplog):
     hubs, (near, far) = two
     await near.publish("t", 0, confirm=True)
     async with (
-        far.subscribe("t") as events,
+        far.subscribe("t", since="start") as events,
         spokes(place(hubs[1]), "kiosk") as [kiosk],
         kiosk.subscribe("t", since="last") as values,
         AsyncExitStack() as stack,
     ):
         await take(values, 1)
+        await take(events, 1)
         await events.settle(TIMEOUT)
         if outage == "kill":
             server.kill()
@@ -96,6 +97,7 @@ async def test_delivery_goes_on_without_redis_except_to_subscribers_of_last_valu
         assert details(await take(events, 1)) == [1]
         await kiosk.call("hub.topics")
         assert not values.queued
+        assert "may get t in another order" in caplog.text
         await stack.aclose()
         assert details(await take(values, 1)) == [1]
 

@@ -10,6 +10,8 @@ hangs, only the subscribers of last values go on waiting. Other topics never wai
 
 from __future__ import annotations
 
+import logging
+import math
 from typing import Any, Final
 
 from broker.hub.topics.backlog import Backlog
@@ -19,8 +21,13 @@ from broker.runtime.clock import Alarm
 
 __all__ = ["CommittedDelivery"]
 
+log = logging.getLogger("broker.hub")
+
 COMMIT_TIMEOUT: Final = 1.0
 """Seconds after which a commit that has not ended counts as hanging."""
+SHARED_COMMIT_TIMEOUT: Final = 5.0
+"""The same on a log with several hubs. Giving up there costs the one order, so an overloaded Redis must not suffice."""
+WARNING_INTERVAL: Final = 60.0
 
 
 class CommittedDelivery(Backlog):
@@ -31,6 +38,7 @@ class CommittedDelivery(Backlog):
         self._waiting: dict[TopicState, None] = {}
         """The topics on which somebody may be waiting for a commit."""
         self._alarm = Alarm(self._clock, self._check_waiting)
+        self._warned_at = -math.inf
 
     def stop(self) -> None:
         self._alarm.cancel()
@@ -39,7 +47,8 @@ class CommittedDelivery(Backlog):
 
     def _is_store_prompt(self) -> bool:
         started = self._store.commit_started
-        return not self._store.failure and (started is None or self._clock.monotonic() < started + COMMIT_TIMEOUT)
+        timeout = SHARED_COMMIT_TIMEOUT if self._store.has_other_hubs() else COMMIT_TIMEOUT
+        return not self._store.failure and (started is None or self._clock.monotonic() < started + timeout)
 
     def _needs_commit(self, state: TopicState) -> bool:
         """Return whether somebody must wait for a topic's commits. If so, `on_committed` will serve them."""
@@ -70,6 +79,9 @@ class CommittedDelivery(Backlog):
         return state.withheld_from is not None
 
     def _hold_subscribers_of_last_values(self, state: TopicState, index: int) -> None:
+        if self._store.has_other_hubs() and (now := self._clock.monotonic()) >= self._warned_at + WARNING_INTERVAL:
+            self._warned_at = now
+            log.warning("Redis does not commit, so subscribers at other hubs may get %s in another order", state.topic)
         self._hold(state, [peer for peer in self.from_last.match(state.topic) if peer in state.fan_out_set], index)
 
     def send_withheld(self, state: TopicState, end: int) -> None:
