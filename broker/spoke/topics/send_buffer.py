@@ -33,6 +33,9 @@ only counted."""
 class SwarmSender(Protocol):
     """The interface through which the publisher sends events into the gossip swarms that its spoke has joined."""
 
+    def carried(self, topic: str, epoch: str, acked: int) -> int:
+        """Return the number up to which an open swarm has had this spoke's events."""
+
     def is_open(self, topic: str) -> bool:
         """Return whether this spoke can send a topic's events to its gossip swarm now."""
 

@@ -169,6 +169,17 @@ async def test_a_member_with_a_hub_takes_the_events_of_a_publisher_without_one_i
         assert await versions(reader, 3) == [1, 3, 2]
 
 
+async def test_a_publisher_gives_the_swarm_what_the_hub_has_acknowledged_but_not_sent():
+    async with fleet("gossip") as (hub, device, reader, publish):
+        publisher = publish.workers[0]
+        with patch.object(hub.router.swarms.by_topic[TOPIC], "_forward"):
+            await publisher.publish(TOPIC, [2, ""], confirm=True)
+        async with without_hub(hub, publisher, device):
+            await publisher.publish(TOPIC, [3, ""])
+            await until(lambda: len(reader.details) == 3)
+        assert await versions(reader, 3) == [1, 2, 3]
+
+
 @pytest.mark.slow
 async def test_after_an_outage_a_subscription_from_the_last_value_ends_on_the_hubs():
     async with fleet("gossip", since="last") as (hub, device, reader, publish), device.subscribe(TOPIC) as plain:
