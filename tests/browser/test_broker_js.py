@@ -213,6 +213,42 @@ async def test_events_beyond_the_buffer_limit_are_repaired_later(page, site):
         await wait_for_value(page, "events.verdict", f"repaired({17_000 - 16_384})")
 
 
+async def test_publishers_keep_the_hubs_order_beyond_the_buffer_limit(page, site):
+    async with joined(page, site) as (hub, python), spokes(hub.ticket, "other") as (other,):
+        await subscribe(page, then="hub.addEventListener('t.*', e => window.last = e.detail);")
+        for first in range(1, 17_001, 1_000):
+            await publish(python, range(first, first + 1_000))
+            await wait_for_value(page, "window.last", first + 999)
+        for number, publisher in enumerate([other, python] * 3, 17_001):
+            await publish(publisher, [number])
+        await wait_for_value(page, "window.last", 17_006)
+        await run(page, READ)
+        assert not await accounted_for(page, 17_006)
+
+
+async def test_publishers_keep_the_hubs_order_if_a_resume_is_interrupted(page, site):
+    await page.add_init_script(
+        """WebSocket = class extends WebSocket {
+          set onmessage(take) {
+            super.onmessage = take && (one => {
+              if (window.isDeaf && one.data.includes('"tag"')) window.isAnswered = true;
+              if (!(window.isDeaf && one.data.includes('"type":"t.a"'))) take(one);
+            });
+          }
+        }"""
+    )
+    async with joined(page, site) as (hub, python), spokes(hub.ticket, "other") as (other,):
+        await subscribe(page)
+        await run(page, "window.isDeaf = true;")
+        for number, publisher in enumerate([other, python] * 3, 1):
+            await publish(publisher, [number])
+        cut(hub, "page")
+        await wait_for_value(page, "window.isAnswered", True)  # with a watermark beyond the events, which never come
+        await run(page, "hub.addEventListener('__state', () => (window.isDeaf = false));")
+        cut(hub, "page")
+        assert not await accounted_for(page, 6)
+
+
 async def test_a_page_that_hangs_costs_the_hub_little(page, site):
     async with joined(page, site, topics={"ring_events": 100}) as (hub, python):
         await subscribe(page)

@@ -15,15 +15,8 @@ pytestmark = IN_A_BROWSER
 SEEDS = int(os.environ.get("SEEDS", 1_000))
 
 
-def browser_since(request):
-    """After a reconnect in the middle of a replay, Python adds its positions to the watermarks, so that the hub goes on
-    in order. broker.js requests the rest as repairs."""
-    since = request["since"]
-    return {"": since[""]} if request["again"] and isinstance(since, dict) and "" in since else since
-
-
 def by_sequence(details):
-    """There is no order between sequences."""
+    """The random hub has no order between sequences."""
     return sorted(details, key=lambda detail: detail[:3])
 
 
@@ -34,7 +27,7 @@ async def test_verdicts_events_and_watermarks_match_python(page, site):
     for seed, (history, result) in enumerate(zip(histories, results, strict=True)):
         for at, words in enumerate(history.words):
             assert result["words"][at] == words, "\n".join(map(str, [seed, *history.steps[: at + 1]]))
-        assert result["asked"] == [[browser_since(one), one["again"]] for one in history.asked], seed
+        assert result["asked"] == [[one["since"], one["again"]] for one in history.asked], seed
         for one, read in zip(history.all, result["read"], strict=True):
             one.finish(None)
             assert by_sequence(read) == by_sequence([event.detail async for event in one]), seed

@@ -94,6 +94,7 @@ class History:
                 owner=self.owner,
                 gap_patience={},
             )
+            one._stop_at_gap = lambda *_: None
             self.all.append(one)
             self.owner.begin(one)
             self.did("subscribe", {"pattern": pattern, "since": since})

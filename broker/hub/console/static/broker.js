@@ -3,7 +3,8 @@
 const RELEASE = "0.8.0";
 const CREDIT = 256; // stream items, or published events of one topic, that may be in flight
 const MAX_UNREAD = 1024; // unread events at which a subscription pauses
-const MAX_BUFFERED_EVENTS = 16384; // events that a subscription buffers; further ones must be repaired later
+const MAX_BUFFERED_EVENTS = 16384; // events that a subscription buffers; the hub sends further ones again later
+const MAX_POSITIONS_BYTES = 512 << 10; // in a subscribe request, and at most half of a frame
 const MAX_SEQUENCES = 65536; // sequences that a subscription tracks
 const MAX_LOST_RANGES = 1024; // per sequence
 const MAX_OUTBOXES = 1024; // topics with an outbox
@@ -303,6 +304,7 @@ class Subscription {
   why = ""; lost = 0; repaired = 0; datagramsDropped = 0;
   #queue = new Queue(); #sequences = new Map(); #withGaps = new Set(); #pendingTags = new Set();
   #withheld = new Map(); #isReleased = false; // by topic, the last values from before a restore that nothing has replaced
+  #broken = new Set(); #rewindTag; // the topics whose stream is of no use until the hub has rewound it, and that request
   #held = 0; #settling = 0; #link; #since; #watermarks; #match; #unknownHistory; #evicted; #finalVerdict;
   constructor(link, patterns, since) {
     if (since?.log) throw failure("VALIDATION_ERROR", 'a subscription that starts at saved positions needs carrier: "log"');
@@ -343,7 +345,8 @@ class Subscription {
         if (this.#queue.discarded) return;
         if (this.paused && !this.#finalVerdict && this.#queue.items.length <= MAX_UNREAD / 2) {
           this.paused = false;
-          this.#request("topic.resume");
+          if (this.#broken.size) this.#subscribe();
+          else this.#request("topic.resume");
         }
         yield event;
       }
@@ -372,6 +375,7 @@ class Subscription {
     const tag = random();
     this.#pendingTags.add(tag);
     this.#link.send(type, { topics: this.patterns, tag, ...detail });
+    return tag;
   }
   _onConnect() {
     this.#pendingTags.clear();
@@ -380,9 +384,27 @@ class Subscription {
     this.#subscribe();
     if (this.#settling) this.#subscribe({ settle: true }); // only this reply covers what the hub holds back
   }
+  // The hub resends what is missing in its own order. Repairs, one publisher at a time, would not keep that.
   #subscribe(more) {
-    const again = !!this.#watermarks;
-    this.#request("__subscribe", { policy: "drop_oldest", again, since: again ? { "": this.#watermarks } : this.#since, ...more });
+    const again = !!this.#watermarks, topics = new Set([...(more ? [] : this.#withGaps)].map(one => one.of.topic));
+    for (const topic of topics) this.#broken.add(topic);
+    const since = again ? { ...this.#positions(topics), "": this.#watermarks } : this.#since;
+    const tag = this.#request("__subscribe", { policy: "drop_oldest", again, since, last: this.#since === "last" || undefined, ...more });
+    if (!more) this.#rewindTag = tag;
+  }
+  // Return how far some topics have been read: for each publisher, its first epoch with a gap, or else its newest.
+  #positions(topics) {
+    const chosen = new Map(), found = Object.create(null);
+    for (const one of topics.size ? this.#sequences.values() : []) {
+      const key = `${one.of.topic} ${one.of.author}`;
+      if (topics.has(one.of.topic) && !chosen.get(key)?.gaps.length) chosen.set(key, one);
+    }
+    let room = Math.min(MAX_POSITIONS_BYTES, this.#link.maxFrameBytes() / 2 || Infinity);
+    for (const { of: { topic, author, epoch }, next } of chosen.values()) {
+      if ((room -= topic.length + author.length + epoch.length + 40) < 0) break;
+      (found[topic] ??= {})[author] = [epoch, next - 1];
+    }
+    return found;
   }
   // Apply `change` to a sequence, creating it if necessary, and deliver the events that are then in order.
   #update({ topic, author, epoch }, firstSeen, change, start = 1) {
@@ -415,7 +437,8 @@ class Subscription {
       if (seq <= one.top && !within(one.gaps, seq, seq).length) return;
       if (seq <= one.top) one.waited = Math.min(one.waited, 0);
       one.lowestReceived = Math.min(one.lowestReceived, seq);
-      if (this.#queue.items.length + (seq > one.next ? this.#held : 0) >= MAX_BUFFERED_EVENTS) return one.extendTo(seq);
+      if (this.#queue.items.length >= MAX_BUFFERED_EVENTS) this.#broken.add(event.type);
+      if (this.#broken.has(event.type) || (seq > one.next && this.#queue.items.length + this.#held >= MAX_BUFFERED_EVENTS)) return one.extendTo(seq);
       one.fill(seq, seq);
       const copy = ownCopy(); // the first subscription that takes the event gets the original, and counts it
       if (this.#link.reporter && copy === event) one.counts.add(text, missed, seq > one.history ? ts : undefined);
@@ -486,6 +509,7 @@ class Subscription {
       }, missed ? 1 : first);
     }
     if (more || !mark || !(this.#pendingTags.delete(tag) || !(at || this.#pendingTags.size))) return;
+    if (answer && tag === this.#rewindTag) this.#broken.clear();
     const [incarnation, number] = (this.#watermarks ??= {})[hub] ?? [];
     if (incarnation !== mark[0] || number < mark[1]) this.#watermarks[hub] = mark;
     if (!at) for (const one of this.#withGaps) one.waited = Math.max(one.waited, 0);
@@ -657,6 +681,7 @@ class Hub extends EventTarget {
   #link = {
     live: () => this.state === "open" && Date.now() - this.#lastReceivedAt < TIMEOUT,
     send: (type, detail) => this.#send(type, detail),
+    maxFrameBytes: () => this.#maxFrameBytes,
     parse: text => (this.#options.parse ?? JSON.parse)(text),
     reportError: error => this.#emit("__error", error),
     until: (isDone, deadline) => new Promise(resolve => { // resolves at the deadline too
