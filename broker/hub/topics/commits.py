@@ -5,18 +5,20 @@ value.
 - On a log with several hubs, another hub may commit an event before those that this one has accepted.
 
 The topic's whole fan-out waits, so the work still does not depend on the number of subscribers. If the store fails or
-hangs, only the subscribers of last values go on waiting. Other topics never wait for the disk.
+hangs, here or at the hub that is to commit the topic's next event, only the subscribers of last values go on waiting.
+Other topics never wait for the disk.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.lagging import MAX_READ_BYTES, MAX_READ_EVENTS
 from broker.hub.topics.state import TopicState
+from broker.protocol.topics.positions import Origin
 from broker.runtime.clock import Alarm
 
 __all__ = ["CommittedDelivery"]
@@ -30,12 +32,19 @@ SHARED_COMMIT_TIMEOUT: Final = 5.0
 WARNING_INTERVAL: Final = 60.0
 
 
+class _Wait(NamedTuple):
+    """The oldest uncommitted event of a topic, as of the last check, and since when it has been that."""
+
+    event: Origin | None = None
+    since: float = math.inf
+
+
 class CommittedDelivery(Backlog):
     """Extends `Backlog` with the wait for commits."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._waiting: dict[TopicState, None] = {}
+        self._waiting: dict[TopicState, _Wait] = {}
         """The topics on which somebody may be waiting for a commit."""
         self._alarm = Alarm(self._clock, self._check_waiting)
         self._warned_at = -math.inf
@@ -45,17 +54,20 @@ class CommittedDelivery(Backlog):
 
     # Who waits.
 
-    def _is_store_prompt(self) -> bool:
+    def _is_prompt(self, state: TopicState) -> bool:
+        """Return whether the commits of a topic that waits for them can be expected soon."""
         started = self._store.commit_started
+        now = self._clock.monotonic()
         timeout = SHARED_COMMIT_TIMEOUT if self._store.has_other_hubs() else COMMIT_TIMEOUT
-        return not self._store.failure and (started is None or self._clock.monotonic() < started + timeout)
+        hangs = (started is not None and now >= started + timeout) or now >= self._waiting[state].since + timeout
+        return not (self._store.failure or hangs)
 
     def _needs_commit(self, state: TopicState) -> bool:
         """Return whether somebody must wait for a topic's commits. If so, `on_committed` will serve them."""
         if not (state.durable and (self._store.has_other_hubs() or self.from_last.has_match(state.topic))):
             return False
         if state not in self._waiting:
-            self._waiting[state] = None
+            self._waiting[state] = _Wait()
             self._alarm.set(self._clock.monotonic() + COMMIT_TIMEOUT)
         return True
 
@@ -65,13 +77,13 @@ class CommittedDelivery(Backlog):
         wants_last = (
             self.from_last.has_match(state.topic) if peer is None else self.from_last.matches(peer, state.topic)
         )
-        return wants_last or self._is_store_prompt()
+        return wants_last or self._is_prompt(state)
 
     # Live subscribers.
 
     def _withhold(self, state: TopicState, index: int) -> bool:
         if state.withheld_from is None and self._needs_commit(state):
-            if self._is_store_prompt():
+            if self._is_prompt(state):
                 state.withheld_from = index
                 self.withholding[state] = None
             else:
@@ -105,8 +117,10 @@ class CommittedDelivery(Backlog):
         """Serve the live subscribers and the swarm after a topic's commit. Return whether others may be waiting."""
         if state not in self._waiting:
             return False
+        if (event := self._waiting[state].event) is not None and event != _oldest_uncommitted(state):
+            self._waiting[state] = _Wait()
         self.send_withheld(state, state.ring.stored)
-        if state.withheld_from is not None and not (self._needs_commit(state) and self._is_store_prompt()):
+        if state.withheld_from is not None and not (self._needs_commit(state) and self._is_prompt(state)):
             self._hold_subscribers_of_last_values(state, state.withheld_from)
             self.send_withheld(state, state.ring.next_index)
         state.ingress.on_settled()
@@ -114,7 +128,9 @@ class CommittedDelivery(Backlog):
 
     def _check_waiting(self) -> None:
         """Serve those that need wait no longer, because the store is away or their reason has gone."""
-        for state in list(self._waiting):
+        for state, wait in list(self._waiting.items()):
+            if wait.event is None and self._store.has_other_hubs() and (event := _oldest_uncommitted(state)):
+                self._waiting[state] = _Wait(event, self._clock.monotonic())
             self.on_committed(state)
             self.feed_all(state)
             if state.ring.stored == state.ring.next_index or not self._needs_commit(state):
@@ -127,3 +143,8 @@ class CommittedDelivery(Backlog):
         self._waiting.pop(state, None)
         self.withholding.pop(state, None)
         super().on_topic_evicted(state)
+
+
+def _oldest_uncommitted(state: TopicState) -> Origin | None:
+    ring = state.ring
+    return ring.origin_before(ring.stored + 1) if ring.first_index <= ring.stored < ring.next_index else None
