@@ -266,7 +266,7 @@ async def test_only_an_administrator_may_rebalance_and_bad_input_is_refused(hubs
 
 
 async def test_hubs_without_redis_need_force(tmp_path):
-    async with a_cluster(tmp_path, 2) as cluster, AsyncExitStack() as stack:
+    async with a_cluster(tmp_path, 2, store={}) as cluster, AsyncExitStack() as stack:
         spokes = await fleet(stack, cluster.hubs[0].ticket, 2)
         admin = Admin(await stack.enter_async_context(at(cluster.hubs[0], keys.load(tmp_path / "0/admin.key"))))
         with pytest.raises(ValidationFailed, match="would become unknown"):

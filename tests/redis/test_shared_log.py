@@ -225,7 +225,7 @@ async def test_a_publisher_that_moves_keeps_its_order_across_topics(interchangea
                 await take(live, 1)
             monkeypatch.setattr(hub.router.store, "on_appended", lambda *_, **__: None)
             await publisher.publish("t.a", 0, key="k")
-            await take(live, 1)  # forwarded, and not in the log
+            await until(lambda: "t.a" in second.router.topics.by_name)  # forwarded, and not in the log
             await first.aclose()
             await publisher.publish("t.b", 1, key="k", confirm=True)
             async with reader.subscribe("t.a", "t.b", since="start", carrier="log") as log:

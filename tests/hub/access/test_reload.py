@@ -93,7 +93,8 @@ async def test_the_refusal_of_an_event_that_had_left_by_gossip_says_so(confirm, 
         monkeypatch.setattr(hub.router.swarms.by_topic["t"], "on_head", lambda *_: None)
         async with without_hub(hub, own):
             publishing = asyncio.create_task(own.publish("t", 2, carrier="gossip", confirm=confirm))
-            await until(lambda: own.gossip_counts()["events_out"])
+            publisher = own._runtime.publisher  # noqa: SLF001 - the first event may leave by gossip too
+            await until(lambda: (publisher.newest_gossiped("t") or ("", 0))[1] == 2)
             reload(hub, access=access(publish=[]))
         with pytest.raises(AccessDenied, match="1 event had already left by gossip"):  # noqa: PT012 - either call
             await publishing

@@ -38,7 +38,7 @@ async def a_cluster(directory: Path, size: int, **config: Any) -> AsyncIterator[
         for number in range(size):
             join = {"join": invite_ticket(cluster.hubs[0], "realm").encode()} if number else {}
             own = await stack.enter_async_context(AsyncExitStack())
-            hub = await own.enter_async_context(a_hub(**on_redis(directory / str(number)), **join, **config))
+            hub = await own.enter_async_context(a_hub(**on_redis(directory / str(number)) | config, **join))
             cluster.hubs.append(hub)
             cluster.exits[hub] = own
         await until(lambda: all(len(hub.router.sessions.hubs()) == size - 1 for hub in cluster.hubs))
