@@ -145,9 +145,12 @@ fn dial_error(error: &ConnectError, target: &str, watch: &Watch) -> Failure {
             let reason = String::from_utf8_lossy(&close.reason);
             (kind, Some(code), other(reason))
         }
-        // QUIC sends this itself while an endpoint closes, or if it accepts no connections.
+        // QUIC sends the first itself while an endpoint closes, or if it accepts no connections.
+        // The second hides the peer's code before the handshake ends (RFC 9000, section 10.2.3),
+        // which is earlier than any refusal of a NodeId.
         Some(ConnectionError::ConnectionClosed(close))
-            if close.error_code == TransportErrorCode::CONNECTION_REFUSED =>
+            if close.error_code == TransportErrorCode::CONNECTION_REFUSED
+                || close.error_code == TransportErrorCode::APPLICATION_ERROR =>
         {
             let text = "the peer is stopping or accepts no connections";
             ("unreachable", None, other(format!("{target}: {text}")))
