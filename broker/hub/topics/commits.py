@@ -11,10 +11,10 @@ Other topics never wait for the disk.
 
 from __future__ import annotations
 
-import logging
 import math
 from typing import Any, Final, NamedTuple
 
+from broker.hub.log_limit import LimitedLog
 from broker.hub.topics.backlog import Backlog
 from broker.hub.topics.lagging import MAX_READ_BYTES, MAX_READ_EVENTS
 from broker.hub.topics.state import TopicState
@@ -23,13 +23,11 @@ from broker.runtime.clock import Alarm
 
 __all__ = ["CommittedDelivery"]
 
-log = logging.getLogger("broker.hub")
-
 COMMIT_TIMEOUT: Final = 1.0
 """Seconds after which a commit that has not ended counts as hanging."""
 SHARED_COMMIT_TIMEOUT: Final = 5.0
-"""The same on a log with several hubs. Giving up there costs the one order, so an overloaded Redis must not suffice."""
-WARNING_INTERVAL: Final = 60.0
+"""Seconds after which a commit counts as hanging on a log with several hubs. Delivering without it gives up the
+common order of the hubs, so a Redis that is only overloaded must not cause that."""
 
 
 class _Wait(NamedTuple):
@@ -47,7 +45,7 @@ class CommittedDelivery(Backlog):
         self._waiting: dict[TopicState, _Wait] = {}
         """The topics on which somebody may be waiting for a commit."""
         self._alarm = Alarm(self._clock, self._check_waiting)
-        self._warned_at = -math.inf
+        self._order_warnings = LimitedLog("more than %d warnings of lost order; the next are omitted for %d s")
 
     def stop(self) -> None:
         self._alarm.cancel()
@@ -91,9 +89,9 @@ class CommittedDelivery(Backlog):
         return state.withheld_from is not None
 
     def _hold_subscribers_of_last_values(self, state: TopicState, index: int) -> None:
-        if self._store.has_other_hubs() and (now := self._clock.monotonic()) >= self._warned_at + WARNING_INTERVAL:
-            self._warned_at = now
-            log.warning("Redis does not commit, so subscribers at other hubs may get %s in another order", state.topic)
+        if self._store.has_other_hubs():
+            warning = "Redis does not commit, so subscribers at other hubs may get %s in another order"
+            self._order_warnings.warn(self._clock.monotonic(), "Redis", warning, state.topic)
         self._hold(state, [peer for peer in self.from_last.match(state.topic) if peer in state.fan_out_set], index)
 
     def send_withheld(self, state: TopicState, end: int) -> None:
