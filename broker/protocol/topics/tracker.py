@@ -203,7 +203,7 @@ class Tracker:
         if seq != self.next and not self._can_hold(index, seq):
             self.overflowed += 1
             return []
-        self.repaired += self.is_repair(seq)
+        self.repaired += self._is_repair_of(self.gaps[index], seq)
         self.received += 1
         self._cut(index, seq, seq, now)
         self._promote(now)
@@ -215,9 +215,9 @@ class Tracker:
 
     def is_repair(self, seq: int) -> bool:
         """Return whether an event that arrives now fills a gap, and counts as repaired."""
-        if (index := self._find_gap(seq)) is None:
-            return False
-        gap = self.gaps[index]
+        return (index := self._find_gap(seq)) is not None and self._is_repair_of(self.gaps[index], seq)
+
+    def _is_repair_of(self, gap: Gap, seq: int) -> bool:
         return gap.requests > 0 or (seq > self.catchup and not gap.early)
 
     def on_replayed(self, count: int, now: float) -> bool:
