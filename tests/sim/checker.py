@@ -104,6 +104,7 @@ class SubscriptionRecord:
     ended_on: dict[str, tuple[Key, int]] = field(default_factory=dict)
     read_without_hub: set[tuple[Key, int]] = field(default_factory=set)
     """The events that reached the subscription by gossip while its spoke had no hub."""
+    has_reconnected: bool = False
     dropped: dict[Key, set[int]] = field(default_factory=dict)
     reported_lost: dict[Key, set[int]] = field(default_factory=dict)
     expired: dict[Key, set[int]] = field(default_factory=dict)
@@ -326,7 +327,8 @@ class Checker:
     def on_read_again(self, record: SubscriptionRecord, event: Event) -> None:
         """Record that the application has read the hub's last value a second time, and check that it had to."""
         topic = event.key[0]
-        if record.since != "last" or record.ended_on.get(topic) == (event.key, event.seq):
+        may_doubt = record.since == "last" and (record.has_reconnected or any(record.lost.values()))
+        if not may_doubt or record.ended_on.get(topic) == (event.key, event.seq):
             raise Failure(f"{record.name}: {_describe(event.key)} {event.seq} again, without a reason")
         record.ended_on[topic] = event.key, event.seq
         self.count("last values read again")

@@ -56,6 +56,11 @@ class RecordedSequences(Sequences[Any]):
     has_hub: Callable[[], bool] = staticmethod(lambda: True)
     _inside = False
 
+    def on_resubscribe(self, now: float, *, reconnected: bool = True) -> None:
+        if self.record is not None:
+            self.record.has_reconnected |= reconnected
+        super().on_resubscribe(now, reconnected=reconnected)
+
     def on_event(
         self, topic: str, publisher: str, epoch: str, seq: int, item: Any, now: float, **options: Any
     ) -> list[Any]:
