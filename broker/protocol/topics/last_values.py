@@ -25,7 +25,7 @@ PATIENT_QUESTIONS: Final = 5
 
 
 class Question(NamedTuple):
-    """What to ask the hub about a topic, with the fields of ``topic.last``."""
+    """A subscription's question whether it has ended on a topic's last value, to be sent as ``topic.last``."""
 
     topic: str
     had: list[Origin]
