@@ -82,7 +82,7 @@ x-hub: &hub
       "lab.>" = {age = 300, bytes = 8_000_000}
       "lab.jobs" = {age = 0, events = 20_000}
   # NETWORKS becomes the container's own networks. The engine chooses them, so that testbeds can run side by side.
-  # A hub whose volume has a SQLite store keeps that store and all its events: it leaves out [store] and what follows.
+  # A SQLite store in hub1's volume moves to Redis. Either hub then sets its file aside, in /data/before-redis.
   # `lab supervise` restarts a killed hub inside its container, so that chaos1 and chaos2 survive their own faults.
   entrypoint:
     - bash
@@ -90,7 +90,11 @@ x-hub: &hub
     - |
       networks=$$(ip -4 route show scope link | sed -E 's/([^ ]+).*/"\1",/')
       echo "$${HUB_TOML/NETWORKS/$$networks}" > /tmp/hub.toml
-      if [ -e /data/topics.db ]; then sed -i '/^.store/,$$d' /tmp/hub.toml; fi
+      if [ -e /data/topics.db ]; then
+        [[ " $$* " == *" --join "* ]] || python3 -m broker store /data --move-to store.engine
+        mkdir -p /data/before-redis
+        mv /data/topics.db* /data/before-redis
+      fi
       exec tini -- broker-line python3 -m broker lab supervise -- python3 -m broker "$$@"
     - broker
   healthcheck: &frequent {test: broker-healthcheck, interval: 3s, timeout: 10s, retries: 60}

@@ -24,7 +24,7 @@ import typer
 from benchmarks.build import warn_of_development_build
 from benchmarks.old.history import BOOTS, History, device_name, device_secret
 from benchmarks.processes import CpuMeter, Process, peak_kib
-from benchmarks.servers import free_port
+from benchmarks.servers import free_port, local_redis
 from broker import Spoke, connect, keys, run
 from broker._gossip_ext import node_id
 from broker.hub.reports.roster import ROSTER_FILE, Roster, Subscriber
@@ -203,11 +203,9 @@ class _Trial:
         return server
 
     async def _start_redis(self) -> str:
-        socket = self._directory / "redis.sock"
-        options = ["--port", "0", "--unixsocket", str(socket), "--dir", str(self._directory), "--save", ""]
-        options += ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
-        await _until(socket.exists, await self._launch("redis-server", *options))
-        return f"unix://{socket}"
+        command, url = local_redis(self._directory)
+        await _until((self._directory / "redis.sock").exists, await self._launch(*command))
+        return url
 
     async def _connect(self, name: str, turns: asyncio.Semaphore) -> None:
         async with turns:

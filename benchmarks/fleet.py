@@ -35,12 +35,13 @@ from benchmarks.fleet_rows import (
 )
 from benchmarks.fleet_tcp import congestion_control_at, set_congestion_control
 from benchmarks.processes import AGAINST_VARIABLE, CpuMeter
-from benchmarks.servers import PROGRAMS
+from benchmarks.servers import PROGRAMS, local_redis
 from benchmarks.thousand.lines import HUB_DELAY_MS, mixed_lines
 from benchmarks.wan_lines import connect_lines
 from broker.errors import UsageError
 from broker.lab.deployment import BROKER, HUB_PORT, POLL_SECONDS, START_SECONDS
 from broker.lab.fleet import Fleet, FleetError, FleetSubscriberReport
+from broker.lab.namespace import Namespace
 from broker.lab.sites import add_routers
 from broker.lab.wan import HUB, PUBLISHER, Firewall, Wan, address, check_requirements, spoke_hosts
 
@@ -156,6 +157,13 @@ def hub_config(system: str) -> str:
     return f'[topics]\ncarrier = "{system}"\n' if system in ("stream", "gossip") else ""
 
 
+def start_redis(namespace: Namespace) -> str:
+    """Start the Redis of a cluster, which the hubs reach without their lines. Return their config for it."""
+    command, url = local_redis(namespace.directory)
+    namespace.start(command, log="redis")
+    return f'[store]\nengine = "{url}"\n'
+
+
 def _cases(plan: Plan) -> list[Case]:
     return [
         Case(row, count, system)
@@ -257,7 +265,8 @@ async def _start_system(lab: DeploymentRig, system: str, hubs: int, processes: i
     """Start the system's servers, and return ``processes`` processes for its clients, which use the hubs in turn."""
     if system not in PEERS:
         env = environment(system)
-        await lab.start_hub("--data", "data", config=hub_config(system), env=env)
+        config = hub_config(system) + (start_redis(lab.wan.namespace) if hubs == 2 else "")
+        await lab.start_hub("--data", "data", config=config, env=env)
         tickets = [lab.ticket, await _join_hub(lab, env)] if hubs == 2 else [lab.ticket]
         return [await lab.start_fleet(env=env, server=tickets[index % hubs]) for index in range(processes)]
     if system in CONGESTION_CONTROLS:

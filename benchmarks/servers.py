@@ -67,3 +67,11 @@ def redis_command(port: int, files: dict[str, str], data: Path | None = None) ->
         return command
     data.mkdir(exist_ok=True)
     return [*command, "--dir", str(data), "--appendonly", "yes", "--appendfsync", "always"]
+
+
+def local_redis(directory: Path) -> tuple[list[str], str]:
+    """Return the command and the URL of a Redis server on a Unix socket, which syncs every write to ``directory``."""
+    socket = directory / "redis.sock"
+    command = ["redis-server", "--port", "0", "--unixsocket", str(socket), "--dir", str(directory), "--save", ""]
+    command += ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0"]
+    return command, f"unix://{socket}"

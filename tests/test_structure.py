@@ -33,8 +33,8 @@ IO_MODULES = {
     "hub/store/opening.py", "hub/store/redis.py", "hub/store/worker.py",
     "hub/cluster/opening.py", "hub/cluster/membership.py", "hub/cluster/stored_access.py",
     "hub/store/sqlite.py", "hub/store/sqlite_checkpoint.py", "hub/store/sqlite_format.py",
-    "hub/store/redis_migration.py", "hub/groups/election.py", "hub/http_api.py", "hub/http_connection.py",
-    "hub/http_receipts.py", "hub/scrape/routes.py", "hub/move/steps.py", "hub/move/target.py", "hub/ticket_writer.py",
+    "hub/store/redis_migration.py", "hub/groups/election.py", "hub/http/api.py", "hub/http/connection.py",
+    "hub/http/receipts.py", "hub/scrape/routes.py", "hub/move/steps.py", "hub/move/target.py", "hub/ticket_writer.py",
     "hub/rights_check.py",
 }  # fmt: skip
 """The hub's modules that do I/O, and so may use the real clock and asyncio."""
@@ -71,8 +71,8 @@ def test_components_get_clock_and_rng_injected():
         ("transport", "hub|spoke"),
         ("monitoring", "hub|http_server"),
         ("http_server", "hub|spoke"),
-        ("hub/topics", "hub.gossip|hub.replication|hub.ordering"),
-        ("hub/replication", "hub.gossip"),
+        ("hub/topics", "hub.gossip|hub.cluster"),
+        ("hub/gossip", "hub.cluster"),
         ("hub/store", "hub.topics|hub.history|protocol.topics.(shared_)?ring"),
         ("hub/history", "hub.topics|hub.log|hub.groups"),
     ],
@@ -90,7 +90,7 @@ def test_no_hook_of_the_hub_is_assigned_from_outside():
         if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
         if node.attr.startswith(("on_", "before_", "after_")) and ast.unparse(node.value) != "self"
     ]
-    records = {"hub/replication/linked.py: link.on_announced", "hub/spokes/dialling.py: dialled.on_failure"}
+    records = {"hub/spokes/dialling.py: dialled.on_failure"}
     assert set(found) == records  # each belongs to the module that assigns it
 
 

@@ -16,7 +16,17 @@ from subprocess import Popen
 from typing import NamedTuple
 
 from benchmarks.delivery import percentile
-from benchmarks.fleet import LINGER_SECONDS, TOPIC, Case, Figure, collect, count_errors, environment, hub_config
+from benchmarks.fleet import (
+    LINGER_SECONDS,
+    TOPIC,
+    Case,
+    Figure,
+    collect,
+    count_errors,
+    environment,
+    hub_config,
+    start_redis,
+)
 from benchmarks.thousand.calls import Call, CallingFleet, Outage, choose_tills, slow_lines, summarise_calls
 from benchmarks.thousand.file_worker import TICK_TOPIC
 from benchmarks.thousand.lines import Line
@@ -103,7 +113,9 @@ class LockstepDeployment:
         self._outages: list[Outage] = []
         self._tickets = {HUB: network.namespace.directory / "ticket"}
         """The ticket file of each hub, by its host."""
+        self._config = hub_config(case.system)
         if has_second_hub:
+            self._config += start_redis(network.namespace)
             self._tickets[SECOND_HUB] = network.namespace.directory / "second.ticket"
         self._back_at: dict[int, float] = {}
         """The end of the latest outage of each subscriber that has had one."""
@@ -423,7 +435,7 @@ class LockstepDeployment:
         network, began = self._network, self._network.now
         ticket = self._tickets[host]
         ticket.unlink(missing_ok=True)
-        ticket.with_name("hub.toml").write_text(hub_config(self._system))
+        ticket.with_name("hub.toml").write_text(self._config)
         flags += f" --open --config hub.toml --ticket-file {ticket.name} --http off --bind {address(host)}:{HUB_PORT}"
         if self._has_relay:
             flags += " --relay @relay/relay.ticket"

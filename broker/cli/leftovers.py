@@ -40,7 +40,7 @@ def add_commands(leftovers: dict[str, Any], ticket: str, common: ClientOptions) 
     options = [word for flag, value in given if value is not None for word in (flag, str(value))]
     for row in leftovers["topics"]:
         verb, *more = ["purge"] if row["stored"] else ["send", "FILE"] if row["file"] else ["pub", "null"]
-        arguments = [leftovers["tickets"].get(row["hub"], own), row["topic"], *more]
+        arguments = [own, row["topic"], *more]
         words = [*options, "--", *arguments] if row["topic"].startswith("-") else [*arguments, *options]
         row["command"] = shlex.join(["broker", verb, *words])
 
@@ -74,8 +74,7 @@ def describe_leftovers(leftovers: dict[str, Any]) -> str:
     lines = ["devices still get what it published on these topics; check each, and remove it if it is wrong:", ""]
     for row in rows:
         kinds = " and ".join(text for key, text in (("value", "last value"), ("file", "newest file")) if row[key])
-        where = f", at hub {row['hub'][:10]}" if row["hub"] else ""
-        lines += [f"# {row['topic']}: {kinds}{where}", row["command"]]
+        lines += [f"# {row['topic']}: {kinds}", row["command"]]
     lines.append("")
     lines += [_PURGE] if any(row["stored"] for row in rows) else []
     lines += [_REPLACE] if not all(row["stored"] for row in rows) else []

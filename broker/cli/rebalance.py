@@ -33,9 +33,6 @@ def rebalance(
     rate: Annotated[
         int, typer.Option(metavar="N", min=1, max=MAX_REBALANCE_BATCH, help="Move at most this many spokes a second.")
     ] = REBALANCE_RATE,
-    force: Annotated[
-        bool, typer.Option("--force", help="Also move spokes without Redis, which makes their verdicts unknown.")
-    ] = False,
     *,
     common: ClientOptions,
 ) -> int:
@@ -44,10 +41,10 @@ def rebalance(
     Spokes keep working while they move, and Ctrl-C stops further moves. The exit status is 1 if the hubs stay uneven or
     one does not answer.
     """
-    return run(_rebalance(common, ticket, rate, force))
+    return run(_rebalance(common, ticket, rate))
 
 
-async def _rebalance(common: ClientOptions, ticket: str, rate: int, force: bool) -> int:
+async def _rebalance(common: ClientOptions, ticket: str, rate: int) -> int:
     bar = counting_bar(quiet=False)
     task = bar.add_task("moving spokes", total=None)
 
@@ -59,7 +56,7 @@ async def _rebalance(common: ClientOptions, ticket: str, rate: int, force: bool)
     async with common.connect(ticket, "broker rebalance") as spoke:
         try:
             with bar:
-                result = await Admin(spoke).rebalance(rate=rate, force=force, progress=show_progress)
+                result = await Admin(spoke).rebalance(rate=rate, progress=show_progress)
         except (ValidationFailed, OperationNotFound) as error:  # omit the usual hints, since it has its own advice
             raise BrokerError(error.message) from None
     columns: Columns = {"hub": "name", "before": "before", "now": "spokes", "notes": _notes}

@@ -1,7 +1,7 @@
 """The HTTP server of hubs, spokes and relays: ``/metrics``, ``/healthz``, ``/readyz`` and a plain status page.
 
 ``/healthz`` fails if the process needs a restart. ``/readyz`` reports whether it can take work, or why not. All these
-routes are read-only. A hub adds further ones (hub/web.py, hub/http_api.py and hub/scrape/).
+routes are read-only. A hub adds further ones (hub/http/web.py, hub/http/api.py and hub/scrape/).
 """
 
 from __future__ import annotations

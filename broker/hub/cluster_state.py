@@ -23,7 +23,6 @@ from broker import _gossip_ext as ext
 from broker.errors import ConfigError, TicketError
 from broker.protocol.access.bans import MAX_VERSION
 from broker.protocol.ticket import Ticket
-from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.files import write_atomically
 from broker.runtime.identity import check_node_ids, load_server_key, save
 
@@ -55,8 +54,8 @@ class HubAdmin(NamedTuple):
 class Cluster:
     """The state that the hubs of a cluster share. A single hub is a cluster of one.
 
-    ``hub`` is this hub's NodeId, and ``others`` holds the addresses of the other hubs. Only this class knows which kind
-    of cluster it is: one hub, hubs with stores of their own, hubs on one log, or a mixture.
+    ``hub`` is this hub's NodeId, and ``others`` holds the addresses of the other hubs. Several hubs always share a
+    Redis (cluster/opening.py).
     """
 
     def __init__(
@@ -78,14 +77,14 @@ class Cluster:
         self.names = dict(names or {})
         """The display names of those other hubs that have one, by NodeId."""
         self.departed = dict.fromkeys(departed)
-        """The hubs that have left the cluster, oldest first. Only hubs on Redis leave (cluster/membership.py)."""
+        """The hubs that have left the cluster, oldest first."""
         self.had_other_hubs = bool(self.departed)
         self.admins = dict(admins or {})
         """The administrator of each hub that has a data directory, including this one and departed ones."""
         self.shares_store = False
-        """Whether the hubs store their events in one Redis (hub/store/shared_log.py)."""
-        self.has_outsiders = False
-        """Whether this hub is on a shared log, and has met a hub of its cluster that is not."""
+        """Whether the hub's store is a log in Redis, which other hubs may share (hub/store/shared_log.py)."""
+        self.was_member = False
+        """Whether this start has made a single hub of a member, whose store may lack the other members' events."""
         self.adopting = False
         """Whether this hub is currently merging the cluster state that another hub sent.
 
@@ -95,7 +94,7 @@ class Cluster:
         self._path = path
         self._base = base
         self._overrides = dict(overrides or {})
-        self._restored = self._old = base if restored else 0
+        self._old = base if restored else 0
 
     @classmethod
     def load(cls, data: Path | None, hub: str, rng: Random) -> Cluster:
@@ -128,7 +127,7 @@ class Cluster:
                     key="cluster.secret",
                 )
         cluster = cls(secret, hub, path=path)
-        cluster._save()  # first, so that the former cluster's hubs are never stored beside the new secret
+        cluster.save()  # first, so that the former cluster's hubs are never stored beside the new secret
         save(data / KEY_FILE, secret)
         return cluster
 
@@ -156,23 +155,12 @@ class Cluster:
         """Whether events may have been published at other hubs, which may be connected, unreachable or departed."""
         return bool(self.others) or self.had_other_hubs
 
-    @property
-    def has_independent_hubs(self) -> bool:
-        """Whether there are other hubs, each with a store of its own."""
-        return self.has_other_hubs and not self.shares_store
-
-    @property
-    def has_one_log(self) -> bool:
-        """Whether all hubs of the cluster, however many, write to one shared log."""
-        return self.shares_store and not self.has_outsiders
-
-    def crosses_by_link(self, topic: str, *, is_stored: bool) -> bool:
-        """Return whether other hubs need a topic's events, and no shared log has them.
-
-        Such events cross the links or a swarm, and each hub orders them (ordering/). A shared log orders its
-        own, and the links only make their delivery quick (cluster/forwarding.py).
-        """
-        return self.has_other_hubs and not ((is_stored and self.has_one_log) or topic.startswith(HUB_TOPIC_PREFIXES))
+    def leave(self) -> None:
+        """Forget all other hubs and their administrators. The caller must `save` this."""
+        self.was_member = bool(self.others)
+        self.others, self.names, self.departed = {}, {}, {}
+        self.had_other_hubs = False
+        self.admins = {hub: one for hub, one in self.admins.items() if hub == self.hub}
 
     def has_room_for(self, node_id: str) -> bool:
         """Return whether a hub is in the cluster already, or can be added."""
@@ -187,7 +175,7 @@ class Cluster:
             return False
         self.others[address.node_id] = address
         self.departed.pop(address.node_id, None)
-        self._save()
+        self.save()
         return True
 
     def update_members(self, running: Iterable[Ticket], departed: Iterable[str]) -> bool:
@@ -197,7 +185,7 @@ class Cluster:
             self.had_other_hubs = True
             self.departed = dict.fromkeys([*self.departed, *gone][-MAX_DEPARTED:])
             self.names = {hub: name for hub, name in self.names.items() if hub in self.others}
-            self._save()
+            self.save()
         added = [one for one in running if self.has_room_for(one.node_id) and self.add(one)]
         return bool(gone or added)
 
@@ -220,7 +208,7 @@ class Cluster:
         """Record another hub's display name, so that it is known after a restart while that hub is away."""
         if node_id in self.others and self.names.get(node_id) != name:
             self.names = {hub: one for hub, one in {**self.names, node_id: name}.items() if one is not None}
-            self._save()
+            self.save()
 
     def to_message(self, own: Ticket, *, secret: bool) -> dict[str, Any]:
         """Return the payload of the ``hub.realm`` message, which sends this cluster state to another hub.
@@ -261,7 +249,7 @@ class Cluster:
                 self.departed.pop(one.node_id, None)
         changed = before != (self._base, self._overrides, self.others, self.admins)
         if changed:
-            self._save()
+            self.save()
         return changed
 
     def generation(self, topic: str) -> int:
@@ -289,11 +277,6 @@ class Cluster:
         if self.had_other_hubs:
             self._old = max(self._old, self._base)
 
-    @property
-    def restored(self) -> bool:
-        """Whether the cluster state was loaded from an earlier run."""
-        return self._restored > 0
-
     def swarm_id(self, topic: str, generation: int) -> bytes:
         """Compute the secret id of a topic's gossip swarm. Whoever knows the id can join the swarm.
 
@@ -309,10 +292,11 @@ class Cluster:
         """
         self._base = max([self._base, *self._overrides.values()]) + 1
         self._overrides = dict(overrides)
-        self._save()
+        self.save()
         return self._base
 
-    def _save(self) -> None:
+    def save(self) -> None:
+        """Write the state to the data directory, if there is one. A failure is logged."""
         if self._path is None:
             return
         hubs = [one.place() for one in self.others.values()]

@@ -100,7 +100,6 @@ class FileSearch:
     """Serves ``hub.files`` to callers that may publish or subscribe to the topic.
 
     Args:
-        is_behind: Returns whether this hub waits for another hub's events on a topic, or to hear if there are any.
         only_receives: Returns whether all connections of a NodeId subscribe to a topic or follow it.
         on_found: Takes a topic and the transfers that a call or `search` has found, so that followers hear of changes.
     """
@@ -113,12 +112,10 @@ class FileSearch:
         admission: Admission,
         operations: HubOperations,
         clock: Clock,
-        is_behind: Callable[[str], bool],
         only_receives: Callable[[str, str], bool],
         on_found: Callable[[str, list[Transfer]], None],
         losses: Losses,
     ) -> None:
-        self._is_behind = is_behind
         self._only_receives = only_receives
         self._on_found = on_found
         self._losses = losses
@@ -152,8 +149,8 @@ class FileSearch:
             raise AccessDenied(f"the files of {query.topic!r} are only for NodeIds that may publish or subscribe to it")
         is_receiver = self._only_receives(caller, query.topic) or not permissions.may("publish", query.topic)
 
-        def search(answer: Future[Row], was_behind: bool) -> None:
-            then = partial(self._search, query, is_receiver, answer, was_behind)
+        def search(answer: Future[Row]) -> None:
+            then = partial(self._search, query, is_receiver, answer)
             # A sender asks whether its file fits.
             if query.size is not None and permissions.may("publish", query.topic):
                 self._space.check(query.topic, query.size, then)
@@ -201,8 +198,8 @@ class FileSearch:
 
         self._store.query(search, lambda more: self._list_restored(names[TOPICS_PER_READ:], found + more, answer))
 
-    def _when_stored(self, topic: str, search: Callable[[Future[Row], bool], None]) -> Future[Row]:
-        """Once the store is current, call ``search`` with the answer and whether the hub was catching up."""
+    def _when_stored(self, topic: str, search: Callable[[Future[Row]], None]) -> Future[Row]:
+        """Once the store is current, call ``search`` with the answer."""
         if self._pending >= MAX_PENDING:
             raise ExecutionFailed(f"too many calls of {FileList.TYPE} wait for the store; try again", retryable=True)
         self._pending += 1
@@ -214,24 +211,20 @@ class FileSearch:
         is_unstored = state and state.stored and state.stored.stored < state.stored.next
         is_unread = isinstance(store, SharedStore) and store.may_be_behind and store.policy_for(topic)
         if (is_unstored or is_unread) and not store.failure:  # while it fails, only what it has can be found
-            store.when_stored(partial(search, answer, self._is_behind(topic)))
+            store.when_stored(partial(search, answer))
         else:
-            search(answer, False)
+            search(answer)
         return answer
 
     def _on_answered(self, _answer: Future[Row]) -> None:
         self._pending -= 1
 
-    def _search(
-        self, query: _FilesQuery, is_receiver: bool, answer: Future[Row], was_behind: bool, warning: str | None
-    ) -> None:
+    def _search(self, query: _FilesQuery, is_receiver: bool, answer: Future[Row], warning: str | None) -> None:
         state = self._topics.get(query.topic)
         if query.after and not (state and _has_reached(state, Origin(*query.after))):
             answer.set_exception(ExecutionFailed(f"the hub does not have that event of {query.topic}", retryable=True))
             return
         positions = _positions(state) if query.positions else None
-        # Events that have arrived since the commit are not searched, and may have ended the wait for another hub.
-        is_behind = was_behind or self._is_behind(query.topic)
 
         def finish(transfers: list[Transfer], is_cut: bool) -> None:
             self._on_found(query.topic, transfers)
@@ -244,7 +237,7 @@ class FileSearch:
                 text = f"{query.topic} has other events, and the hub looks for a file only among the last {MAX_READS}"
             lost_at = self._store.last_loss if state and state.stored else 0.0
             files = FileList(
-                tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_behind, is_restored,
+                tuple(transfers), is_cut, max_bytes, max_events, text, positions, is_restored,
                 self._is_withheld(stored), self._unconfirmed_for(stored), lost_at, warning,
             )  # fmt: skip
             answer.set_result(files.to_json())
@@ -258,9 +251,9 @@ class FileSearch:
             newest = self.newest(topic) or self._end_of_deleted_file(topic, is_end_of_file)
             answer.set_result({"newest": newest, "partial": None})
 
-        def search(answer: Future[Row], was_behind: bool) -> None:
+        def search(answer: Future[Row]) -> None:
             state = self._topics.get(topic)
-            if was_behind or self._is_behind(topic) or (state and state.is_replaced):
+            if state and state.is_replaced:
                 answer.set_result({"newest": None, "partial": "cluster"})
             else:
                 self._find(state, lambda *_: finish(answer))
@@ -438,7 +431,7 @@ class FileSearch:
                 return
             by_state = {one.state: one for one in found[0]}
             # Devices keep a file that the hub has deleted.
-            file = state.file_search.file if state.replaced < 0 else None
+            file = state.file_search.file
             if one := by_state.get("finished"):
                 file = Newest(*one.send, one.size, one.sha256, one.label, one.version.sent_at)
             has_files = bool(by_state) or (expects_files and not state.has_last(self._store.now()))
@@ -501,8 +494,7 @@ class FileSearch:
         spans = dict(islice(_spans(state, state.ring.sequences.newest_first()), MAX_HEADS))
         heads = [(span.newest_index, Origin(*key, span.newest)) for key, span in spans.items()]
         # A newer file that this hub cannot get may have replaced those before it.
-        heads = [] if state.is_replaced else [head for head in heads if head[0] >= state.replaced]
-        return heads, self._reader(state, spans)
+        return [] if state.is_replaced else heads, self._reader(state, spans)
 
     def _reader(self, state: TopicState, spans: Mapping[_Key, _Span], read_ahead: int = 1) -> _ReadFrom:
         """Return a function that reads an event of these spans from the store or, with None, from the ring.

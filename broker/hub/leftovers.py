@@ -27,7 +27,6 @@ from broker.hub.store.topic_store import TopicStore
 from broker.hub.store.worker import STEP_ITEMS
 from broker.hub.topics.state import TopicState
 from broker.protocol.codec import decode
-from broker.protocol.ticket import Ticket
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 from broker.runtime.clock import Clock
 
@@ -62,13 +61,12 @@ class _Search:
 
     node_id: str
     rows: dict[str, Row] = field(default_factory=dict)
-    tickets: dict[str, str] = field(default_factory=dict)
     incomplete: set[str] = field(default_factory=set)
     result: Future[Row] = field(default_factory=Future)
 
 
 class Leftovers:
-    """Finds a banned NodeId's leftovers at all hubs. ``address`` returns a ticket that leads only to this hub."""
+    """Finds a banned NodeId's leftovers at all hubs."""
 
     def __init__(
         self,
@@ -80,7 +78,6 @@ class Leftovers:
         queries: ClusterQueries,
         clock: Clock,
         rng: Random,
-        address: Callable[[], Ticket],
     ) -> None:
         self._topics = topics
         self._store = store
@@ -90,7 +87,6 @@ class Leftovers:
         self._queries = queries
         self._clock = clock
         self._rng = rng
-        self._address = address
         self._running = 0
         self._for_hubs: dict[str, Future[Row]] = {}
         """The searches whose result another hub has yet to fetch, by that hub's id for them."""
@@ -154,23 +150,19 @@ class Leftovers:
         incomplete = {reason for part in parts for reason in part["incomplete"]} | (
             {"cluster"} if unanswered else set()
         )
-        known = {hub: ticket for part in parts for hub, ticket in part["tickets"].items()}
-        merged: dict[tuple[str, str], Row] = {}
+        merged: dict[str, Row] = {}
         for row in (row for part in parts for row in part["topics"]):
-            same = merged.setdefault((row["topic"], row["hub"] or ""), row)
+            same = merged.setdefault(row["topic"], row)
             same |= {"value": same["value"] or row["value"], "file": same["file"] or row["file"]}
         room = min(MAX_BYTES, self._store.max_frame_bytes // 2) - len(orjson.dumps(unanswered))
         rows: list[Row] = []
-        tickets: dict[str, str] = {}
-        for (_, hub), row in sorted(merged.items()):
-            ticket = {hub: known[hub]} if hub and hub not in tickets else {}
-            room -= len(orjson.dumps([row, ticket]))
+        for _, row in sorted(merged.items()):
+            room -= len(orjson.dumps(row)) + 1
             if room < 0 or len(rows) == MAX_ROWS:
                 incomplete.add("limit")
                 break
             rows.append(row)
-            tickets |= ticket
-        return {"topics": rows, "tickets": tickets, "incomplete": sorted(incomplete), "unanswered": unanswered}
+        return {"topics": rows, "incomplete": sorted(incomplete), "unanswered": unanswered}
 
     # This hub.
 
@@ -183,7 +175,7 @@ class Leftovers:
             self._running -= 1
             deadline.cancel()
             search.incomplete.update(reasons)
-            part = {"topics": search.rows.values(), "tickets": search.tickets, "incomplete": search.incomplete}
+            part = {"topics": search.rows.values(), "incomplete": search.incomplete}
             search.result.set_result(self._merge([part], []))
 
         def resume(value: object = None) -> None:
@@ -300,12 +292,7 @@ class Leftovers:
         if state.topic not in search.rows and len(search.rows) >= MAX_ROWS:
             search.incomplete.add("limit")
             return
-        is_stored = state.stored is not None
-        is_only_copy = not self._queries.other_hubs() or (is_stored and self._cluster.has_one_log)
-        hub = None if is_only_copy else self._cluster.hub
-        if hub and not search.tickets:
-            search.tickets[hub] = self._address().encode()
-        row = {"topic": state.topic, "value": False, "file": False, "stored": is_stored, "hub": hub}
+        row = {"topic": state.topic, "value": False, "file": False, "stored": state.stored is not None}
         search.rows.setdefault(state.topic, row)[kind] = True
 
 

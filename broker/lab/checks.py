@@ -69,23 +69,14 @@ READ = "broker_lab_read_sequence"
 PUBLISHERS, CALLERS = (f'(broker_lab_rate{{load="{load}"}} >= 0.05)' for load in ("events", "calls"))
 """The nodes that publish, or call, often enough for a check to wait for the next time."""
 TOPICS: Final = f'max by (topic, epoch) ({PUBLISHED}{{topic=~"lab[.].*"}} and on (instance) {PUBLISHERS})'
-WORKERS: Final = (
-    f'(broker_lab_subscribed{{group!=""}} and on (topic) {TOPICS} '
-    "and on () (broker_cluster_lease_held or vector($hubs) == 1))"
-)
-"""The members of the consumer group, if somebody publishes jobs. Hubs that share no Redis refuse groups."""
+WORKERS: Final = f'(broker_lab_subscribed{{group!=""}} and on (topic) {TOPICS})'
+"""The members of the consumer group, if somebody publishes jobs."""
 SKIPPED: Final = f"sum by (node, instance, topic) {_growth('broker_lab_skipped_total', '$before')}"
 LOST: Final = _growth("broker_spoke_events_lost_total", "$before")
 DROPPED: Final = _growth("broker_spoke_events_dropped_total", "$before")
 UNKNOWN: Final = _growth('broker_subscription_sequences{verdict="unknown"}', "$before")
 RECEIVED, RAISED = (f'broker_spoke_{name}_total{{node="guest"}}' for name in ("events_received", "handler_errors"))
 BACKLOG: Final = 'broker_spoke_listener_backlog{node="guest"}'
-UNLESS_FORGOTTEN: Final = (
-    f"unless on () ({RESTARTED.format('$before')} and {HUBS} unless broker_cluster_lease_held "
-    "and on () vector($hubs) > 1)"
-)
-"""A hub that restarts in a cluster without Redis cannot know what it has missed. ``unknown`` is then the right verdict,
-and only the sequence numbers tell whether a subscriber has every event."""
 
 ALL_SCRAPED: Final = Check(
     "Prometheus cannot scrape {n} of the testbed's processes",
@@ -206,10 +197,8 @@ CHECKS: Final = (
     _loss("{who} lost {n} event{s} of {topic}", SKIPPED),
     _loss("{who} reports {n} lost event{s}", f"({LOST} unless on (instance) {SKIPPED} > 0)"),
     _loss("{who} dropped {n} unread event{s}", DROPPED),
-    _loss("{who} has the verdict unknown for {n} sequence{s}", f"({UNKNOWN} {UNLESS_FORGOTTEN})"),
-    _loss(
-        "{who} has the verdict unknown", f"({_growth('broker_lab_unknown', '$before')} {UNLESS_FORGOTTEN})", vital=None
-    ),
+    _loss("{who} has the verdict unknown for {n} sequence{s}", UNKNOWN),
+    _loss("{who} has the verdict unknown", _growth("broker_lab_unknown", "$before"), vital=None),
     _loss(
         "the group {name} lost {n} job{s}",
         "max by (name) (broker_name_lost_total) - max by (name) (broker_name_lost_total @ $before)",
@@ -231,7 +220,7 @@ SUBJECTS: Final = {
     ),
     "the observer's verdicts, because it is not running": OBSERVER,
     "calls, because no node calls steadily": CALLERS,
-    "jobs, because they have no steady publisher, no worker or no shared store": WORKERS,
+    "jobs, because they have no steady publisher or no worker": WORKERS,
     "your service's handlers, because no guest reported an event after the recovery": (
         f"{_growth(RECEIVED, '$mark')} > 0"
     ),

@@ -5,6 +5,7 @@ chaos.py runs the scenarios and checks their outcome.
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from broker.errors import UsageError
+from broker.hub.store.opening import wait_for_redis
 from broker.lab.chaos import RECOVERY_TIMEOUT, StepContext, draw_spokes
 from broker.lab.line import LineRequests
 from broker.lab.process_lab import ProcessLab
@@ -143,13 +145,18 @@ class LabFaults:
         self._lab.start(name)
 
     def _fill_disk(self, name: str, context: StepContext) -> None:
-        """Restart a hub with its data directory on a small file system, then fill that file system."""
+        """Restart a hub's store on a small file system, then fill that file system. In a cluster the store is Redis."""
+        redis = self._lab.members.get("redis")
+        name = "redis" if redis else name
         self._lab.stop(name, signal.SIGTERM)
         self._lab.shrink_disk(name)
         began = time.time()
         self._lab.start(name)
-        # Wait for the new process, because a hub does not start on a full disk. `up` could still refer to the old one.
-        context.expect(f'process_start_time_seconds{{node="{name}"}} > {began:.3f} - 1', RECOVERY_TIMEOUT)
+        # Wait for the new process, because it does not start on a full disk. `up` could still refer to the old one.
+        if redis:
+            asyncio.run(wait_for_redis(f"redis://{redis.http}"))
+        else:
+            context.expect(f'process_start_time_seconds{{node="{name}"}} > {began:.3f} - 1', RECOVERY_TIMEOUT)
         with (self._lab.data(name) / FILLER_FILE).open("wb", buffering=0) as file:
             try:
                 while file.write(b"x" * 65_536):

@@ -141,8 +141,7 @@ async def _read_loop(spoke: Spoke, patterns: tuple[str, ...], progress: Progress
 
 
 async def _consume_loop(spoke: Spoke, patterns: tuple[str, ...], progress: Progress) -> None:
-    """Work as a member of the consumer group. A cluster without a shared store refuses that; the rest of the node's
-    load continues."""
+    """Work as a member of the consumer group. If the hub refuses that, the rest of the node's load continues."""
     reported = ""
     while True:
         try:

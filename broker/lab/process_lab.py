@@ -1,4 +1,4 @@
-"""Runs the testbed as local processes: hubs, nodes, an observer and Prometheus, each on its own emulated host.
+"""Runs the testbed as local processes: hubs, Redis, nodes, an observer and Prometheus, each on its own emulated host.
 
 One directory holds the data, tickets and logs, and ``state.json``, from which later commands load the lab. Hosts are
 network namespaces (network.py), optionally behind routers (internet.py). A ``plain`` lab runs on loopback instead, and
@@ -18,6 +18,7 @@ import sys
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Literal, Self
 from zlib import crc32
@@ -30,7 +31,7 @@ from broker.protocol.wire import CLUSTER_SCOPE
 
 __all__ = ["STATE_FILE", "LabProcess", "ProcessLab", "Role", "build"]
 
-Role = Literal["hub", "spoke", "observer", "misfit", "prometheus", "relay"]
+Role = Literal["hub", "spoke", "observer", "misfit", "prometheus", "relay", "redis"]
 STATE_FILE: Final = "state.json"
 LAB_VARIABLE: Final = "BROKER_LAB"
 """The environment variable that holds the lab's directory in each of its processes.
@@ -48,16 +49,23 @@ INVITE_TIMEOUT: Final = 60.0
 HTTP_PORT: Final = 9464
 UDP_PORT: Final = 4433
 PROMETHEUS_PORT: Final = 9090
+REDIS_PORT: Final = 6379
 RELAY_PORT: Final = 3340
 HOME, AWAY = "home", "away"
 """The router names in a lab with NAT: the hub is behind HOME, and the spokes are behind AWAY."""
+CLUSTER_CONFIG: Final = """\
+[store]
+engine = "redis://{}"
+[topics.retention]  # Redis holds all stored events in memory
+"lab.>" = {{age = 300, bytes = 8_000_000}}
+"""
 SMALL_DISK_FREE_BYTES: Final = 8 << 20
 """Free bytes on the file system that :meth:`ProcessLab.shrink_disk` creates."""
 
 
 @dataclass(slots=True)
 class LabProcess:
-    """One process of a lab: its role, HTTP address, command line and, once started, process id."""
+    """One process of a lab: its role, HTTP or Redis address, command line and, once started, process id."""
 
     name: str
     role: Role
@@ -137,6 +145,18 @@ class ProcessLab:
         self.add(LabProcess(name, "relay", http, command))
         return "--relay", f"https://{host}:{port}"
 
+    def add_redis(self) -> tuple[str, ...]:
+        """Add the Redis server that a cluster needs, and return the flags that make a hub use it."""
+        host, address = self._add_host("redis", REDIS_PORT)
+        self.data("redis").mkdir(exist_ok=True)
+        command = ["redis-server", "--bind", host, "--port", address.rpartition(":")[2], "--protected-mode", "no"]
+        command += ["--dir", str(self.data("redis")), "--appendonly", "yes", "--appendfsync", "always", "--save", ""]
+        command += ["--set-proc-title", "no"]  # a title would overwrite `LAB_VARIABLE`
+        self.add(LabProcess("redis", "redis", address, command))
+        config = self.directory / "data" / "hub.toml"
+        config.write_text(CLUSTER_CONFIG.format(address))
+        return "--config", str(config)
+
     def add_hub(self, name: str, *options: str) -> LabProcess:
         host, http = self._add_host(name, HTTP_PORT, HOME)
         udp = UDP_PORT if self.network else _free_port(socket.SOCK_DGRAM)
@@ -200,20 +220,20 @@ class ProcessLab:
     def data(self, name: str) -> Path:
         return self.directory / "data" / name
 
-    def shrink_disk(self, hub: str) -> None:
-        """Move a hub's data directory to a new tmpfs with little free space. Requires root."""
-        size = SMALL_DISK_FREE_BYTES + sum(path.stat().st_size for path in self.data(hub).iterdir())
-        self._remount(hub, "mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs")
+    def shrink_disk(self, name: str) -> None:
+        """Move a member's data directory to a new tmpfs with little free space. Requires root."""
+        size = SMALL_DISK_FREE_BYTES + sum(path.stat().st_size for path in self.data(name).rglob("*"))
+        self._remount(name, "mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs")
 
-    def restore_disk(self, hub: str) -> None:
-        """Move a hub's data directory back from the small tmpfs of :meth:`shrink_disk`, preserving what the hub has
-        written since. The hub must be stopped."""
-        self._remount(hub, "umount")
+    def restore_disk(self, name: str) -> None:
+        """Move a member's data directory back from the small tmpfs of :meth:`shrink_disk`, preserving what it has
+        written since. It must be stopped."""
+        self._remount(name, "umount")
 
-    def _remount(self, hub: str, *command: str) -> None:
-        """Run ``mount`` or ``umount`` on a hub's data directory, and carry its files over."""
-        data = self.data(hub)
-        backup = self.directory / "data" / f".{hub}"
+    def _remount(self, name: str, *command: str) -> None:
+        """Run ``mount`` or ``umount`` on a member's data directory, and carry its files over."""
+        data = self.data(name)
+        backup = self.directory / "data" / f".{name}"
         shutil.copytree(data, backup)
         subprocess.run([*command, str(data)], check=True)
         shutil.copytree(backup, data, dirs_exist_ok=True)
@@ -271,7 +291,7 @@ class ProcessLab:
         member = self.members[name]
         if environment is not None:
             member.environment = dict(environment)
-        own = member.role != "prometheus"
+        own = member.role not in ("prometheus", "redis")
         command = [*BROKER_COMMAND, *member.command] if own else member.command
         if self.network is not None:
             command = self.network.command(name, *command)
@@ -328,9 +348,11 @@ class ProcessLab:
         deadline = time.monotonic() + STOP_TIMEOUT  # shared, because they drain concurrently
         for member in order:
             self._wait_for_exit(member.name, deadline)
+        for member in self.with_role("redis"):  # only now, because the hubs commit as they stop
+            self.stop(member.name)
         if self.network is not None:
             self.network.down()
-        for member in self.with_role("hub"):
+        for member in self.with_role("hub", "redis"):
             if self.data(member.name).is_mount():
                 self.restore_disk(member.name)
         for name in ("data", "tickets", "prometheus"):
@@ -345,7 +367,7 @@ class ProcessLab:
                 "role": member.role,
                 "running": self.is_running(member.name),
                 "pid": member.pid,
-                "http": f"http://{member.http}",
+                "http": f"{'redis' if member.role == 'redis' else 'http'}://{member.http}",
                 "log": str(self.log(member.name)),
             }
             for member in self.members.values()
@@ -389,6 +411,8 @@ def build(
         raise UsageError(f"a lab already exists in {directory}; stop it with `broker lab down`, or change --dir")
     if nat and hubs > 1:
         raise UsageError(f"--nat supports one hub, not {hubs}: the hubs of a cluster must reach each other directly")
+    if hubs > 1:
+        _check_redis()
     if not plain:
         check_privileges()
     where = _prefix_and_subnet(directory)
@@ -396,10 +420,12 @@ def build(
     try:
         lab.create()
         relay = _add_routers_and_relay(lab) if lab.internet else ()
-        lab.add_hub("hub1", *relay)
-        lab.start("hub1")
+        store = lab.add_redis() if hubs > 1 else ()
+        lab.add_hub("hub1", *relay, *store)
+        for member in lab.with_role("redis", "hub"):
+            lab.start(member.name)
         for number in range(2, hubs + 1):
-            lab.add_hub(f"hub{number}", "--join", f"@{lab.invite(f'hub{number}')}")
+            lab.add_hub(f"hub{number}", *store, "--join", f"@{lab.invite(f'hub{number}')}")
         for number in range(1, spokes + 1):
             lab.add_node(f"spoke{number}", "hub1", rate=rate, size=size, calls=calls)
         lab.add_observer("observer", "hub1")
@@ -412,6 +438,14 @@ def build(
         lab.down()
         raise
     return lab
+
+
+def _check_redis() -> None:
+    advice = "several hubs need Redis; {}, or start a lab with --hubs 1"
+    if shutil.which("redis-server") is None:
+        raise UsageError(advice.format("as root, run: apt-get install redis-server"))
+    if find_spec("redis") is None:
+        raise UsageError(advice.format("run: pip install 'iroh-broker[redis]'"))
 
 
 def _add_routers_and_relay(lab: ProcessLab) -> tuple[str, ...]:

@@ -223,8 +223,6 @@ class FileList(Schema):
     """The settings that limit what the topic retains, for messages."""
     positions: dict[str, tuple[str, int]] | None = None
     """Each publisher's epoch and newest sequence number, if the caller asked for them."""
-    is_behind: Flag = False
-    """Whether the hub is still getting the topic's events from another hub, which may have a newer file."""
     is_restored: Flag = False
     """Whether the newest file is from before a loss of the store that nobody has accepted."""
     is_withheld: Flag = False

@@ -19,8 +19,8 @@ from tests.cli.processes import broker, environment
 from tests.cli.rig import on_terminal
 from tests.hub.access.leftovers_rig import EXPECTED, at, last_value, leave_some, publish
 from tests.hub.access.rig import identity
-from tests.hub.cluster.rig import WITHOUT_REDIS, cluster
-from tests.rig import TIMEOUT, a_hub, take
+from tests.hub.cluster.rig import UNSTORED, cluster, keep_stopped_hubs
+from tests.rig import TIMEOUT, a_hub, take, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
@@ -90,17 +90,19 @@ async def test_what_is_not_stored_is_replaced_since_a_purge_would_leave_it(tmp_p
         assert (await ban(hub.ticket, key))[0]["topics"] == []
 
 
-async def test_joined_hubs_get_a_command_each_and_a_missing_one_a_warning(tmp_path):
+async def test_an_unstored_topic_gets_one_command_for_all_hubs_and_a_missing_hub_a_warning(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
     key = tmp_path / "hub0" / "admin.key"
-    async with cluster(tmp_path, WITHOUT_REDIS, WITHOUT_REDIS) as (one, two):
+    async with cluster(tmp_path, UNSTORED, UNSTORED) as (one, two):
         await publish(two, BAD, "config")
         async with at(one) as reader, reader.subscribe("config", since="last") as events:
             await take(events, 1)
         found, errors = await ban(one.ticket, key)
-        assert (len(found["topics"]), errors) == (2, "")
+        assert (len(found["topics"]), errors) == (1, "")
         for row in found["topics"]:
             await run(row["command"])
-        assert (await last_value(one, "config"), await last_value(two, "config")) == ([], [])
+        await until(lambda: len(two.router.topics.by_name["config"].ring) == 2)
+        assert await last_value(one, "config") == await last_value(two, "config") == [None]
 
         await two.__aexit__(None, None, None)
         _, shown = await asyncio.to_thread(on_terminal, "ban", one.ticket, BAD_ID, "--key", key, env=environment())

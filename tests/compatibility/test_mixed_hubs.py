@@ -1,16 +1,13 @@
-"""A hub of the last release serves current spokes, and forms a cluster with a current hub."""
+"""A hub of the last release serves current spokes."""
 
-import asyncio
 import random
-from dataclasses import replace
 
 import pytest
 
-from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.faults.hub_process import hub_process
-from tests.hub.cluster.rig import echo, invite_ticket
-from tests.rig import TIMEOUT, a_hub, details, serving, take
+from tests.hub.cluster.rig import echo
+from tests.rig import TIMEOUT, details, serving, take
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(releases.BUILD_TIMEOUT)]
 
@@ -21,11 +18,6 @@ CONTENT = random.Random(1).randbytes(300_000)
 @pytest.fixture
 def release():
     return releases.environment(releases.LAST)
-
-
-def only(ticket):
-    """Return the ticket without the cluster's other hubs."""
-    return replace(Ticket.decode(ticket), others=()).encode()
 
 
 async def call_broadcast_and_send(sender, receiver, folder):
@@ -58,19 +50,3 @@ async def test_current_spokes_work_at_the_released_hub(release, tmp_path):
         serving(released["ticket"], "receiver", echo=echo) as receiver,
     ):
         await call_broadcast_and_send(sender, receiver, tmp_path)
-
-
-async def test_a_cluster_of_one_hub_of_each_works_in_both_directions(release, tmp_path):
-    async with (
-        a_hub() as hub,
-        hub_process(tmp_path / "data", env=release, join=invite_ticket(hub, "realm").encode()) as (_, released),
-        serving(only(hub.ticket), "near", echo=echo) as near,
-        serving(only(released["ticket"]), "far", echo=echo) as far,
-    ):
-        assert (near.hub_node_id, far.hub_node_id) == (hub.node_id, released["node_id"])
-        async with asyncio.timeout(TIMEOUT):
-            for spoke in near, far:
-                while len((await spoke.roll_call("echo", {"text": ""})).answers) < 2:  # until the hubs have linked
-                    pass
-        await call_broadcast_and_send(near, far, tmp_path)
-        await call_broadcast_and_send(far, near, tmp_path)

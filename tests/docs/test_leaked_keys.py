@@ -182,37 +182,6 @@ def test_devices_need_nothing_for_a_new_administrators_key(fleet):
     assert all(verdict.startswith(("complete", "repaired")) for verdict in verdicts), verdicts
 
 
-def test_a_cluster_without_redis_replaces_the_key_of_one_hub(fleet):
-    def join_second(variables=""):
-        fleet.run(f"broker invite @hub.ticket {ADMIN} --scopes realm > second.invite")
-        return fleet.start_hub("second", "--join @second.invite", variables)
-
-    hubs = [fleet.start_hub()]
-    device = fleet.enrol("device")
-    hubs.append(join_second())
-    fleet.run(f"broker ban @hub.ticket $(broker key new banned.key) {ADMIN}")
-    before = fleet.names_and_bans()
-    fleet.leak("second")
-    deny = f"BROKER_ADMISSION_DENY={hubs[1].rows()[0]['node_id']}"
-
-    fleet.run(fleet.block("broker key show hub-data/hub.key") + "\ncp new.ticket device.ticket")
-    for hub in hubs:
-        stop(hub)
-    fleet.delete_admin_key_and_secret()
-    fleet.run("broker key new new-hub.key\n" + fleet.block(REPLACE_ALL).replace("hub-data", "second-data"))
-    first = fleet.start_hub(variables=deny)
-    join_second(deny)
-
-    fleet.wait_for_spoke("device")
-    for name in "hub", "second":
-        assert fleet.names_and_bans(name) >= before
-        assert fleet.is_refused("thief-data/admin.key", name)
-        assert fleet.is_refused("thief-data/hub.key", name)
-    stop(first)
-    fleet.wait_for_spoke("device", "second")
-    assert device.running
-
-
 def test_a_cluster_on_redis_without_data_directories_replaces_its_secret(fleet):
     socket = fleet.folder / "redis.sock"
     fleet.start(f"redis-server --port 0 --unixsocket {socket} --appendonly yes --appendfsync always")

@@ -15,6 +15,7 @@ from broker.config import AccessConfig, AdmissionConfig, HubConfig, LimitsConfig
 from broker.errors import FrameError
 from broker.hub.cluster_state import Cluster
 from broker.hub.metrics.metrics import HubGauges, HubMetrics
+from broker.hub.store.shared_log import SharedLog
 from broker.hub.wiring import Factories, HubRouter
 from broker.protocol.codec import Message, decode
 from broker.protocol.gossip.batches import Frame
@@ -267,12 +268,14 @@ _shared_metrics = cache(_metrics)
 def router_on(endpoint: Any, config: HubConfig, clock: ManualClock, metrics: Any = None, **options: Any) -> HubRouter:
     """Build a complete hub router on a fake endpoint, with a fixed random seed."""
     rng = Random(0)
+    cluster = Cluster.load(None, endpoint.node_id, rng)
+    cluster.shares_store = bool(options.get("store")) and isinstance(options["store"].engine, SharedLog)
     return HubRouter(
         config,
         endpoint,
         endpoint,
         metrics or _metrics(),
-        Cluster.load(None, endpoint.node_id, rng),
+        cluster,
         clock=clock,
         rng=rng,
         sign=lambda _message: bytes(64),

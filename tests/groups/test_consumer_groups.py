@@ -8,13 +8,12 @@ import pytest
 
 from broker import Retry, Spoke, connect
 from broker import _gossip_ext as ext
-from broker.errors import AccessDenied, BrokerError, TopicError, ValidationFailed
+from broker.errors import AccessDenied, TopicError, ValidationFailed
 from broker.hub.store import StoreError
 from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.wire import CloseCode
 from tests.groups.rig import handle, idle, publish, row, stage, working
-from tests.hub.cluster.rig import cluster_invite
-from tests.rig import FAST, MetricValues, a_hub, a_peer, cut, details, spokes, take, until
+from tests.rig import FAST, MetricValues, a_peer, cut, details, spokes, take, until
 
 
 async def test_a_group_resumes_after_a_restart(tmp_path):
@@ -396,19 +395,6 @@ async def test_reports_about_undispatched_events_change_nothing():
         await peer.receive("topic.standing", ref=2, waiting=2)
         peer.send("topic.handled", {"member": "m", "ref": 3, "done": [["jobs", generation, -1]]})
         assert (await peer.wait_closed())[0] == CloseCode.BAD_MESSAGE
-
-
-async def test_groups_and_a_second_hub_exclude_each_other_without_redis(tmp_path):
-    async with a_hub() as one, a_hub(join=cluster_invite(one)), connect(one.ticket) as spoke:
-        with pytest.raises(TopicError, match="Redis"):
-            await handle(spoke, 0)
-    async with stage(data=tmp_path / "named") as (hub, admin):
-        await handle(admin, 0)
-        with pytest.raises(BrokerError, match="Redis"):
-            await a_hub(data=tmp_path / "late", join=cluster_invite(hub)).__aenter__()
-    async with a_hub(data=tmp_path / "other") as hub:
-        with pytest.raises(BrokerError, match="this hub has consumer groups"):
-            await a_hub(data=tmp_path / "named", join=cluster_invite(hub)).__aenter__()
 
 
 async def test_open_events_and_members_are_bounded(monkeypatch):

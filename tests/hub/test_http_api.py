@@ -294,7 +294,7 @@ async def test_an_idle_token_is_disconnected(monkeypatch):
 
 
 async def test_a_drain_does_not_wait_for_the_receipt_of_an_offline_device(monkeypatch):
-    monkeypatch.setattr("broker.hub.http_receipts.LAST_WAIT", 0.05)
+    monkeypatch.setattr("broker.hub.http.receipts.LAST_WAIT", 0.05)
     async with a_hub(**CONFIG) as hub:
         async with subscribed(hub):
             pass
@@ -307,7 +307,7 @@ async def test_a_drain_does_not_wait_for_the_receipt_of_an_offline_device(monkey
 
 
 async def test_a_drain_refuses_new_requests_and_a_stop_answers_the_waiting_ones(monkeypatch):
-    monkeypatch.setattr("broker.hub.http_receipts.LAST_WAIT", 60)
+    monkeypatch.setattr("broker.hub.http.receipts.LAST_WAIT", 60)
     async with a_hub(**CONFIG) as hub:
         waiting = asyncio.create_task(post(hub, "publish/t.a?receipts=60"))
         await until(lambda: MetricValues(hub)("calls_total"))

@@ -10,7 +10,9 @@ import pytest
 from broker import _gossip_ext as ext
 from broker import connect, keys
 from broker.http_server import server as http
-from broker.hub import http_api, http_connection, http_receipts
+from broker.hub.http import api as http_api
+from broker.hub.http import connection as http_connection
+from broker.hub.http import receipts as http_receipts
 from broker.runtime.tasks import cancel_and_wait, in_background
 from tests.hub.http_rig import (
     CONFIG,

@@ -1,7 +1,7 @@
 """WebSockets do not take a hub's last open files."""
 
 from broker import Spoke
-from broker.hub import web
+from broker.hub.http import web
 from tests.rig import FAST, TIMEOUT, a_hub, until
 
 

@@ -19,7 +19,7 @@ from tests.hub.store.released_stores_rig import (
     start_hub,  # noqa: F401 - fixtures
 )
 from tests.log.rig import publish, read_all, stage
-from tests.rig import FAST, TIMEOUT, a_hub, details, take, until
+from tests.rig import FAST, TIMEOUT, a_hub, take, until
 
 
 def as_admin(hub, data):
@@ -71,26 +71,3 @@ async def test_after_a_marked_restore_old_positions_stay_unknown_and_a_replay_un
         await app.call("hub.name", {"acceptLoss": True})
         assert (await read_all(app, "start"))[:2] == ([0, 1], "complete")
         assert (await read_all(app, saved))[:2] == ([], "unknown")
-
-
-@pytest.mark.slow
-async def test_a_failover_to_another_log_skips_nothing_and_says_unknown(tmp_path):
-    async with a_hub(data=tmp_path / "a") as first, as_admin(first, tmp_path / "a") as admin:
-        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
-        async with (
-            a_hub(data=tmp_path / "b", join=invite["ticket"]) as second,
-            connect(first.ticket, name="app", options=FAST) as app,
-            app.subscribe("a.x", carrier="log") as events,
-        ):
-            await until(lambda: first.router.sessions.hubs() and second.router.sessions.hubs())
-            assert await events.settle(TIMEOUT) == "complete"
-            used, other = (first, second) if app.node_id in first.router.sessions.by_node else (second, first)
-            await publish(app, [0], ["a.x"])
-            assert details(await take(events, 1)) == [0]
-            await used.drain(0)
-            await used.__aexit__(None, None, None)
-            await until(lambda: app.node_id in other.router.sessions.by_node)
-            await publish(app, [1], ["a.x"])
-            assert await events.settle(TIMEOUT) == "unknown"
-            assert details(await take(events, events.queued))[-1] == 1
-            assert "another hub" in events.why

@@ -110,13 +110,6 @@ class Homes(RelayNetwork):
         )  # fmt: skip
         wait_until_ready(self.hubs[host])
 
-    def join_hub(self, host: str) -> None:
-        """Start a further hub, in a cluster with the first."""
-        key = self.folder / "hub-data/admin.key"
-        invite = self.start("hub", "invite", self._ticket("hub"), "--key", key, "--scopes", "realm", **self._ca)
-        assert invite.status(TIMEOUT) == 0, invite.errors
-        self.start_hub("--join", f"@{invite.out}", host=host)
-
     def add_devices(self, count: int, *, hub: str = "hub") -> list[Device]:
         """Start devices in new homes, and wait until they have direct paths to their hub."""
         added = []

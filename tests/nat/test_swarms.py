@@ -145,14 +145,3 @@ def test_devices_that_reach_their_hub_through_a_vpn_exchange_a_file(vpn: Homes, 
     assert all((tmp_path / device.name).read_bytes() == content for device in devices)
     assert vpn.tunnelled_bytes() < 0.75 * len(devices) * FILE_BYTES, "the neighbours brought the rest"
     assert vpn.relayed_between_devices() < FILE_BYTES, "the relay only introduced them"
-
-
-@pytest.mark.extended
-def test_the_devices_of_two_hubs_share_a_swarm_that_outlives_both(homes: Homes) -> None:
-    homes.start_hub()
-    homes.join_hub("second")
-    devices = homes.add_devices(DEVICES // 2) + homes.add_devices(DEVICES // 2, hub="second")
-    form_linked_swarm(homes)
-    homes.publish(devices[0])
-    homes.kill_hubs()
-    homes.publish(devices[0])

@@ -22,10 +22,7 @@ async def test_a_ban_covers_the_log_and_what_only_another_hub_buffers(interchang
         await publish(two, BAD, "live.value")
         found = await ban(admin, BAD_ID)
         assert (kinds(found), found["incomplete"]) == (EXPECTED | {"live.value": "value"}, [])
-        assert [(row["topic"], row["hub"]) for row in found["topics"] if row["stored"]] == [
-            (topic, None) for topic in sorted(EXPECTED)
-        ]
-        assert two.node_id in [row["hub"] for row in found["topics"] if not row["stored"]]
+        assert [row["topic"] for row in found["topics"] if row["stored"]] == sorted(EXPECTED)
         for topic in EXPECTED:
             await admin.call("hub.purge", {"topic": topic})
         assert await last_value(two, "t.value") == []

@@ -16,6 +16,7 @@ from broker.hub.restoring import mark_directory_restored
 from broker.hub.store import log_history
 from broker.protocol.log import incarnations
 from tests.groups.rig import store_announcement
+from tests.hub.cluster.rig import add_former_member
 from tests.hub.http_rig import NODE_ID
 from tests.hub.scrape_rig import device, id_of, listed, until_listed
 from tests.hub.stepped import event
@@ -158,10 +159,9 @@ async def test_a_second_move_of_one_file_counts_as_a_restore(server, tmp_path):
 
 
 async def test_the_store_of_one_of_several_hubs_may_lack_their_events(server, tmp_path):
-    async with running(tmp_path / "data") as admin:
-        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
-        async with a_hub(join=invite["ticket"]):
-            pass
+    async with running(tmp_path / "data"):
+        pass
+    add_former_member(tmp_path / "data")
     assert "several hubs" in (await move(tmp_path / "data", server.url)).loss
 
 

@@ -8,7 +8,7 @@ from itertools import count, cycle
 
 import pytest
 
-from broker import Spoke, Will, connect, keys
+from broker import Spoke, Will, connect
 from broker import _gossip_ext as ext
 from broker.admin import Admin
 from broker.errors import AccessDenied, ValidationFailed
@@ -18,7 +18,7 @@ from broker.hub.reports import coverage, handover
 from broker.protocol import balance
 from broker.protocol.ticket import Ticket
 from broker.runtime.tasks import in_background
-from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_cluster, a_load_balancer
+from tests.hub.cluster.leaving_rig import THROUGH_HUB, a_load_balancer
 from tests.hub.reports.rig import counts
 from tests.redis.membership_rig import (
     ADMIN,
@@ -263,16 +263,6 @@ async def test_only_an_administrator_may_rebalance_and_bad_input_is_refused(hubs
             with pytest.raises(ValidationFailed):
                 await admin.call("hub.rebalance", input)
         assert (await Admin(admin).rebalance())["is_even"]
-
-
-async def test_hubs_without_redis_need_force(tmp_path):
-    async with a_cluster(tmp_path, 2, store={}) as cluster, AsyncExitStack() as stack:
-        spokes = await fleet(stack, cluster.hubs[0].ticket, 2)
-        admin = Admin(await stack.enter_async_context(at(cluster.hubs[0], keys.load(tmp_path / "0/admin.key"))))
-        with pytest.raises(ValidationFailed, match="would become unknown"):
-            await admin.rebalance()
-        await admin.rebalance(force=True)
-        assert shares(spokes, cluster.hubs) == [1, 1]
 
 
 async def test_the_command_can_be_interrupted_and_run_again(hubs, stack, start, tmp_path):

@@ -298,17 +298,6 @@ async def test_presence_events_are_in_the_log_once(three):
     await until(lambda: [hub.router.store.topics[topic].stored for hub in hubs] == [2] * 3)
 
 
-async def test_a_hub_with_another_store_gets_the_events_by_gossip(hub_on, tmp_path):
-    async with hub_on() as a, connect(a.ticket, secret=keys.load(keys.admin_key_path(tmp_path / "a"))) as admin:
-        await admin.publish("t", 0, confirm=True)
-        invite = await admin.call("hub.invite", {"scopes": ["realm"]})
-        async with a_hub(data=tmp_path / "b", join=invite["ticket"]) as b, spokes(b.ticket, "s") as [spoke]:
-            await spoke.publish("t", 1, confirm=True)
-            for reader, carrier in (spoke, "auto"), (admin, "log"):
-                async with reader.subscribe("t", since="start", carrier=carrier) as events:
-                    assert sorted(details(await take(events, 2))) == [0, 1]
-
-
 async def test_expired_events_and_gaps_of_another_hub_are_reported_as_lost(server, hub_on):
     async with hub_on() as hub, spokes(hub.ticket, "s") as [spoke], spoke.subscribe("t") as events:
         await events.settle(TIMEOUT)

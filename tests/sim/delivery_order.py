@@ -30,13 +30,12 @@ def check_delivery_order(run):
             checker.count("subscriptions that ended on the last value")
         if not has_one_history:
             continue
-        exempt = one.read_without_hub | (set() if one.since == "last" else unstored)
-        if run.redis:
-            exempt |= run.gossip.without_hub
+        without_hub = one.read_without_hub | (run.gossip.without_hub if run.redis else set())
+        exempt = without_hub | (set() if one.since == "last" else unstored)
         read = [event for event in one.in_order_read if event[0][0] == topic and event in history.index]
-        passed = -1  # what follows an event that was read without a hub cannot wait for what that event has passed
+        passed = -1  # what follows an event that came without a hub cannot wait for what that event has passed
         for event in read:
-            if event in one.read_without_hub:
+            if event in without_hub:
                 passed = max(passed, history.index[event])
             elif history.index[event] < passed or event[0] in checker.forgotten_sequences:
                 exempt.add(event)

@@ -27,7 +27,7 @@ def testbed() -> Iterator[Testbed]:
         bed.down()
 
 
-def test_hubs_keep_their_sqlite_stores_and_find_each_other(testbed: Testbed, tmp_path: Path) -> None:
+def test_a_sqlite_store_moves_to_redis_and_the_hubs_find_each_other(testbed: Testbed, tmp_path: Path) -> None:
     """The hubs of b985b8f's file store in SQLite, and have no host names in their tickets and their invite."""
     testbed.env |= built_images()
     releases.extract("b985b8f", tmp_path)
@@ -39,12 +39,12 @@ def test_hubs_keep_their_sqlite_stores_and_find_each_other(testbed: Testbed, tmp
     with testbed.addresses_taken(3):
         testbed.compose("up", "-d", "--no-build", "--scale", "worker=1", "worker")
         for hub in ("hub1", "hub2"):
-            stored = testbed.broker(hub, "store", "/data", "--json")
-            assert '"topic":"lab.before","events":1' in stored
-            assert "redis.commit" not in run("docker", "exec", testbed.container(hub), "ls", "/data")
+            assert '"topic":"lab.before","events":1' in testbed.broker(hub, "store", "/data/before-redis", "--json")
+            replayed = testbed.broker(hub, "sub", f"@/tickets/{hub}", "lab.before", "--since", "start", "--count", "1")
+            assert "lab.before" in replayed
         assert testbed.crosses("lab.after")
-        until(lambda: "need a shared Redis store" in testbed.compose("logs", "worker"), "the worker says why it idles")
-        until(lambda: testbed.is_healthy("worker"), "the worker keeps running")
+        testbed.compose("restart", "hub1")
+        until(lambda: testbed.is_healthy("hub1") and testbed.is_healthy("worker"), "hub1 starts again")
 
 
 def test_prometheus_and_grafana_can_read_a_private_checkout(testbed: Testbed, tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ Each limit has a config key (``limits.*_per_node``), an error of its own and a l
 Events above the publish rate are not dropped. Their acknowledgements are held until the rate allows them, and a
 publisher without acknowledgements stops when its buffer is full. One that continues anyway is disconnected, and resends
 its unacknowledged events when it reconnects. HTTP requests are charged before they publish, and delay their own
-responses (hub/http_api.py).
+responses (hub/http/api.py).
 
 The limits of a single connection are enforced by the extension and by the call table.
 """

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from broker import _gossip_ext as ext
+from broker.config import HubConfig
 from broker.discovery.connector import Connector
 from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import ConfigError, ConnectError, FrameError, Refused, TicketError, Unreachable
-from broker.hub.cluster.links import MAX_STATE_ENTRIES
+from broker.hub.cluster.links import MAX_STATE_ENTRIES, NEEDS_REDIS, OTHER_REDIS, OTHER_RELEASE
 from broker.hub.cluster_state import CLUSTER_IS_FULL
-from broker.hub.groups.handler import NEEDS_SHARED_STORE
 from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.codec import decode, encode
 from broker.protocol.dial_findings import findings_of, with_advice
@@ -26,13 +26,33 @@ from broker.protocol.wire import CLUSTER_CAPABILITY, PROTOCOL_VERSION, CloseCode
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach, explain
 
-__all__ = ["follow_join_file", "join_cluster", "read_join_ticket"]
+__all__ = ["UPGRADE_PAGE", "check_can_join", "follow_join_file", "join_cluster", "read_join_ticket"]
 
 JOIN_TIMEOUT: Final = 20.0
 """Seconds for joining a cluster, including the dial."""
 DIAL_TIMEOUT: Final = 10.0
 FILE_POLL_INTERVAL: Final = 1.0
 """Seconds between checks of the ticket file of ``--join @FILE``."""
+UPGRADE_PAGE: Final = "docs/operate/upgrading.md#a-cluster-without-redis"
+ADVICE: Final = {
+    NEEDS_REDIS: "stop that hub, run `broker store DIR --move-to REDIS_URL` for it, and start both hubs on that Redis; "
+    "see docs/operate/growing.md",
+    OTHER_REDIS: "set store.engine to the Redis database of that hub",
+    OTHER_RELEASE: "stop all hubs of that cluster, and upgrade them first; see docs/operate/upgrading.md",
+    CLUSTER_IS_FULL: "to free the place of a hub, see docs/operate/cluster.md#remove-a-hub",
+}
+"""What to do about each reason for which a hub is refused."""
+
+
+def check_can_join(config: HubConfig) -> None:
+    """Raise ConfigError if a hub is to join a cluster without Redis, before it creates a store of its own."""
+    if config.join is not None and config.store.engine in (None, "sqlite", "memory"):
+        raise ConfigError(
+            "a cluster needs Redis: all its hubs must have the same Redis URL as store.engine\n"
+            "if the other hubs run without Redis, stop all, run `broker store DIR --move-to REDIS_URL` for one of "
+            f"them, and start all on that Redis; see {UPGRADE_PAGE}",
+            key="join",
+        )
 
 
 def read_join_ticket(argument: str | None) -> Ticket | None:
@@ -52,13 +72,13 @@ async def follow_join_file(argument: str | None, on_ticket: Callable[[Ticket | N
             on_ticket(read_join_ticket(argument))
 
 
-async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> dict[str, Any]:
+async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket, log_capability: str) -> dict[str, Any]:
     """Ask the hub of ``ticket`` to admit this hub to its cluster, and return the payload of its ``hub.realm`` reply,
-    which includes the cluster's secret.
+    which includes the cluster's secret. ``log_capability`` names this hub's log.
 
     Raises Refused or Unreachable.
     """
-    handler = _JoinHandler(endpoint, ticket, own)
+    handler = _JoinHandler(endpoint, ticket, own, log_capability)
     detach = attach(endpoint, handler)
     try:
         handler.connector.dial(1, ticket, DIAL_TIMEOUT)
@@ -77,7 +97,8 @@ async def join_cluster(endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> d
 class _JoinHandler:
     """Handles the endpoint's connection events while this hub asks another one to admit it to the cluster."""
 
-    def __init__(self, endpoint: ext.Endpoint, ticket: Ticket, own: Ticket) -> None:
+    def __init__(self, endpoint: ext.Endpoint, ticket: Ticket, own: Ticket, log_capability: str) -> None:
+        self._log_capability = log_capability
         self._endpoint = endpoint
         self._ticket = ticket
         self._own = own
@@ -101,7 +122,7 @@ class _JoinHandler:
         detail = {
             "operations": [],
             "protocol": PROTOCOL_VERSION,
-            "capabilities": [CLUSTER_CAPABILITY],
+            "capabilities": [CLUSTER_CAPABILITY, self._log_capability],
             "join": self._own.place(),
             "invite": self._ticket.secret,
         }
@@ -112,6 +133,8 @@ class _JoinHandler:
             try:
                 message = decode(frame)
                 detail = message.detail
+                if conn == self._conn and message.type == "hub.register":  # it has taken this hub for a spoke
+                    self._refuse(OTHER_RELEASE, CloseCode.NOT_ADMITTED)
                 if conn != self._conn or message.type != "hub.realm" or not isinstance(detail, dict):
                     continue
                 if (whole := self._chunks.add(detail)) is not None and "secret" in whole and not self.answer.done():
@@ -123,15 +146,14 @@ class _JoinHandler:
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if conn == self._conn:
             self._conn = None
-            cause = "consumer groups in a cluster need a shared Redis store" if reason == NEEDS_SHARED_STORE else reason
-            advice = {
-                NEEDS_SHARED_STORE: "give all hubs one Redis as store.engine, or delete that hub's consumer groups",
-                CLUSTER_IS_FULL: "to free the place of a hub, see docs/operate/cluster.md#remove-a-hub",
-            }.get(reason, "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator")
-            message = f"the cluster's hub refused this one: {cause}"
-            if "--scopes realm" not in cause:  # otherwise the other hub has given the advice already
-                message += f"\n{advice}"
-            self._fail(Refused(message, close_code=code or 0, reason=reason))
+            self._refuse(reason, code or 0)
+
+    def _refuse(self, reason: str, code: int) -> None:
+        message = f"the cluster's hub refused this one: {reason}"
+        if "--scopes realm" not in reason:  # otherwise the other hub has given the advice already
+            default = "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
+            message += f"\n{ADVICE.get(reason, default)}"
+        self._fail(Refused(message, close_code=code, reason=reason))
 
     def drained(self, conn: int) -> None: ...
 

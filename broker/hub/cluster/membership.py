@@ -1,8 +1,8 @@
 """Lets the hubs of a cluster find each other through their shared Redis, and forget those that have left.
 
 Each hub renews a lease on a signed entry with its addresses. A hub has departed when its lease has ended and it has no
-link to this hub. A hub that never had a lease may have another store, and stays. No lease expires for a hub that
-cannot store.
+link to this hub. A hub that never had a lease, such as one that was off during a move to Redis, stays. No
+lease expires for a hub that cannot store.
 
 The keys, under ``broker:cluster:CLUSTER_ID:``:
 

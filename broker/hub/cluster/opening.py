@@ -4,6 +4,7 @@ member for as long as it runs."""
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from random import SystemRandom
@@ -12,27 +13,24 @@ from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.errors import ConfigError
 from broker.hub.access.admission import Admission
-from broker.hub.cluster.joining import join_cluster
+from broker.hub.cluster.joining import UPGRADE_PAGE, join_cluster
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.membership import Membership, has_been_member
 from broker.hub.cluster.secret import ClusterSecret
 from broker.hub.cluster.stored_access import StoredAccess
 from broker.hub.cluster_state import Cluster
+from broker.hub.store.redis import RedisStore
 from broker.protocol.ticket import Ticket
 from broker.redis.server import Server
 from broker.runtime.off_loop import finish_in_thread
 
 __all__ = ["RedisCluster", "load_or_join_cluster", "redis_cluster"]
 
+log = logging.getLogger("broker.hub")
+
 
 async def load_or_join_cluster(
-    config: HubConfig,
-    endpoint: ext.Endpoint,
-    own: Ticket,
-    ticket: Ticket | None,
-    *,
-    redis_url: str | None,
-    has_groups: bool,
+    config: HubConfig, endpoint: ext.Endpoint, own: Ticket, ticket: Ticket | None, redis: RedisStore | None
 ) -> Cluster:
     """Load the hub's cluster state, or join the cluster of ``ticket``, which waits for one of its hubs.
 
@@ -44,12 +42,14 @@ async def load_or_join_cluster(
             Cluster.with_secret, config.data, own.node_id, bytes.fromhex(config.cluster.secret)
         )
     cluster = await finish_in_thread(Cluster.load, config.data, own.node_id, SystemRandom())
+    if redis is None:
+        _make_single(config, cluster)
+        return cluster
     if ticket is None or ticket.node_id in (*cluster.hubs, *cluster.departed):
         return cluster
-    if redis_url is not None:
-        async with aclosing(Server(redis_url)) as server:
-            if await has_been_member(server, ClusterSecret(cluster.secret), ticket.node_id):
-                return cluster
+    async with aclosing(Server(redis.url)) as server:
+        if await has_been_member(server, ClusterSecret(cluster.secret), ticket.node_id):
+            return cluster
     if cluster.others:
         raise ConfigError(
             f"{config.data} belongs to a different cluster than the hub {ticket.node_id[:10]} in the ticket: its "
@@ -57,14 +57,27 @@ async def load_or_join_cluster(
             "join with an empty data directory, restore that hub's former data directory, or omit --join",
             key="join",
         )
-    if has_groups and redis_url is None:
-        raise ConfigError(
-            "this hub has consumer groups, which in a cluster need a shared Redis store\n"
-            "give all hubs one Redis as their store.engine, or delete this hub's consumer groups",
-            key="join",
-        )
-    message = await join_cluster(endpoint, ticket, own)
+    message = await join_cluster(endpoint, ticket, own, redis.loaded.head.capability)
     return await finish_in_thread(Cluster.from_message, config.data, own.node_id, message)
+
+
+def _make_single(config: HubConfig, cluster: Cluster) -> None:
+    """Make a hub without Redis forget the other hubs, once its config denies them all.
+
+    Otherwise two former members could each serve a part of the fleet, and nobody would notice.
+    """
+    if kept := [one for one in cluster.others if one not in config.admission.deny]:
+        raise ConfigError(
+            f"{config.data} belongs to a member of a cluster, and a cluster needs Redis as its store.engine\n"
+            "to keep the cluster, stop all its hubs, run `broker store DIR --move-to REDIS_URL` for one of them, and "
+            "start all on that Redis\n"
+            f"to make this a single hub, stop the others for good, and add them to admission.deny: {', '.join(kept)}\n"
+            f"see {UPGRADE_PAGE}",
+            key="store.engine",
+        )
+    if cluster.others:
+        log.warning("this hub has left its cluster, and is a single hub from now on")
+    cluster.leave()
 
 
 class RedisCluster:

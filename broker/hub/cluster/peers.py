@@ -117,13 +117,13 @@ class PeerStatus(Collector):
         return {node_id: self._cluster.names.get(node_id) for node_id in self._expected()}
 
     def readiness_details(self) -> dict[str, Any]:
-        """Return the cluster's state for the body of /readyz, or nothing for a single hub without Redis.
+        """Return the cluster's state for the body of /readyz, or nothing for a hub without Redis.
 
         It does not affect readiness: a hub that is cut off still serves its own spokes, and an outage of Redis would
         take all hubs out of a load balancer together.
         """
         hubs = self._count_hubs(self._peers())
-        if not self._cluster.shares_store and sum(hubs.values()) == 1:
+        if not self._cluster.shares_store:
             return {}
         problems = {
             "no_lease": not self.has_lease,

@@ -40,10 +40,6 @@ log = logging.getLogger("broker.hub")
 
 MOVE_TIMEOUT: Final = 25.0
 """Seconds after which a spoke that has not answered counts as staying. It dials for 4 s and then waits for 20 s."""
-NEEDS_SHARED_LOG: Final = (
-    "these hubs share no log in Redis, so the verdicts of each spoke that moves would become unknown; "
-    "to accept that, add --force (force=True in Python)"
-)
 
 
 @dataclass(frozen=True)
@@ -51,7 +47,6 @@ class _Input:
     limit: Annotated[int, Field(ge=0, le=MAX_REBALANCE_BATCH)] = 0
     elapsed: Annotated[float, Field(ge=0)] = 0.0
     """Seconds since the caller began. A move that was started within them and has failed is not tried again."""
-    force: bool = False
 
 
 class _Move(NamedTuple):
@@ -117,8 +112,6 @@ class Rebalancer(Component):
             given: _Input = validator(_Input).validate_python({} if input is None else input)
         except ValidationError as error:
             raise ValidationFailed(f"{REBALANCE}: {describe_validation_error(error)}") from None
-        if given.limit and self._cluster.has_independent_hubs and not given.force:
-            raise ValidationFailed(NEEDS_SHARED_LOG)
         request = {"caller": caller, "elapsed": given.elapsed}
         return self._queries.ask("balance", request, partial(self._on_counts, request, given.limit), always=True)
 

@@ -6,14 +6,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from random import Random
-from typing import Final
+from typing import Any, Final
 
 from broker import _gossip_ext as ext
+from broker.hub.cluster_state import Cluster
 from broker.hub.gossip.directory import GossipDirectory
 from broker.hub.gossip.uplink import HubUplink
-from broker.hub.ordering.context import OrderingContext, RepairTotals
+from broker.hub.sessions import Sessions
+from broker.hub.store.topic_store import TopicStore
+from broker.hub.topics.lagging import LaggingSubscribers
+from broker.hub.topics.topics import Topics
+from broker.protocol.messages import AckMessage
 from broker.protocol.registration import GossipAddress
 from broker.protocol.topics.patterns import SubscriptionTable
+from broker.protocol.topics.sequence import Sequences
+from broker.runtime.clock import Clock
 
 __all__ = ["SwarmContext", "SwarmTotals"]
 
@@ -22,11 +29,11 @@ GAUGE_COUNTERS: Final = ("neighbours", "queued_events", "kept_bytes", "chunk_byt
 swarm closes."""
 
 
-class SwarmTotals(RepairTotals):
+class SwarmTotals:
     """One hub's gossip counters, including the final counts of swarms that it has left."""
 
     def __init__(self) -> None:
-        super().__init__()
+        self.repairs_asked = self.repairs_served = self.repairs_merged = 0
         self.left_out = self.contradicted = 0
         self.left_behind = 0
         """Number of times that publishers stopped waiting for a slow gossip swarm member, because it had delayed them
@@ -50,7 +57,7 @@ class SwarmTotals(RepairTotals):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SwarmContext(OrderingContext):
+class SwarmContext:
     """The hub services that every gossip swarm uses."""
 
     endpoint: ext.Endpoint
@@ -70,3 +77,19 @@ class SwarmContext(OrderingContext):
     uplink: HubUplink
     totals: SwarmTotals
     rng: Random
+    sessions: Sessions
+    topics: Topics
+    lagging: LaggingSubscribers
+    store: TopicStore
+    cluster: Cluster
+    clock: Clock
+    make_sequences: Callable[..., Sequences[Any]]
+
+    def send_ack(self, peer: int, topic: str, epoch: str, seq: int) -> None:
+        """Acknowledge a publisher's events up to ``seq``, so that it neither waits for nor resends them."""
+        self.sessions.queue(peer, AckMessage(topic, epoch, seq).frame())
+
+    def send_repair_request(self, peer: int, detail: dict[str, Any]) -> None:
+        """Send a ``topic.repair`` request for missing events to a connection, and count it."""
+        self.totals.repairs_asked += 1
+        self.sessions.send(peer, "topic.repair", detail)

@@ -140,7 +140,7 @@ class IngressThrottle(Component, IngressHandler):
         if backlog is None:
             self._deliver(state, event)
             return False
-        is_relayed = event.accept is not None and self._swarms.linked.orders(state)
+        is_relayed = event.accept is not None and not state.stored
         backlog.queues.setdefault(RELAYED if is_relayed else publisher, deque()).append(event)
         backlog.state.throttled.setdefault((publisher, event.epoch), set()).add(event.seq)
         self.bytes += len(frame)

@@ -4,7 +4,6 @@ administrators change it."""
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,13 +22,10 @@ from broker.protocol.liveness import Liveness
 from broker.protocol.topics.patterns import check_pattern
 from broker.transport import TOPICS, Transport
 
-__all__ = ["NEEDS_SHARED_STORE", "GroupHandler"]
+__all__ = ["GroupHandler"]
 
 log = logging.getLogger("broker.hub")
 
-NEEDS_SHARED_STORE = "names and several hubs go together only with a Redis store: each hub would deal every event"
-"""The close reason sent to a hub that cannot join a cluster because consumer groups exist and the hubs share no Redis
-store. Joining hubs compare the text, so it is fixed."""
 MAX_REMEMBERED_RIGHTS = 1_000
 """The most names and patterns of consumer groups that are remembered for one connection. With that many, any change of
 its permissions makes it join again."""
@@ -65,10 +61,7 @@ class _LocalConnection:
 
 
 class GroupHandler(Component):
-    """Handles spokes' messages about consumer groups, and offers the operations ``hub.name`` and ``hub.names``.
-
-    ``has_independent_hubs`` returns whether other hubs, with stores of their own, would dispatch the same events.
-    """
+    """Handles spokes' messages about consumer groups, and offers the operations ``hub.name`` and ``hub.names``."""
 
     def __init__(
         self,
@@ -78,14 +71,11 @@ class GroupHandler(Component):
         admission: Admission,
         operations: HubOperations,
         listings: Listings,
-        *,
-        has_independent_hubs: Callable[[], bool],
     ) -> None:
         self._groups = groups
         self._transport = transport
         self._sessions = sessions
         self._admission = admission
-        self._has_independent_hubs = has_independent_hubs
         self._connections: dict[int, _LocalConnection] = {}
         self.controls = {"topic.join": self._on_join, "topic.handled": self._on_report}
         listings.add(
@@ -133,12 +123,6 @@ class GroupHandler(Component):
                 if denial := session.permissions.check(action, name):
                     self._sessions.record_denial(session, action, name)
                     raise AccessDenied(denial)
-            if self._has_independent_hubs():
-                raise TopicError(
-                    "consumer groups in a cluster need a shared Redis store, or each hub would deliver every event; "
-                    "set store.engine to the same Redis URL at all hubs",
-                    code="NOT_KEPT",
-                )
         except (TopicError, AccessDenied) as error:
             self._sessions.queue(session.peer, GroupStatus(join.member, code=error.code, why=str(error)).frame())
         else:

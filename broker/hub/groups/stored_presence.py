@@ -24,7 +24,7 @@ def load_records(store: TopicStore, cluster: Cluster) -> list[PresenceRecord]:
     """Return the stored records. Those of a shared log's running hubs are left out, because these send their own."""
     _migrate(store, cluster.hub)
     records = [_parse(node_id, value) for node_id, value in store.records(RECORDS).items()]
-    return [one for one in records if not (cluster.shares_store and one.hub in cluster.others)]
+    return [one for one in records if one.hub not in cluster.others]
 
 
 def store_record(store: TopicStore, node_id: str, record: PresenceRecord | None) -> None:

@@ -26,10 +26,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import orjson
 
@@ -53,13 +52,12 @@ from broker.protocol.groups.records import Deleted
 from broker.protocol.log.incarnations import Incarnations
 from broker.protocol.log.stamp import Stamp
 from broker.protocol.log.token import Token, hash_patterns
-from broker.protocol.schema import Field
 from broker.protocol.topics.handshake import END_WITHHOLDING
 from broker.protocol.topics.retention import all_durable
 from broker.protocol.topics.trie import TopicTrie
 from broker.protocol.wire import HUB_TOPIC_PREFIXES
 
-__all__ = ["LogStart", "Loss", "LossListener", "Losses", "Marks", "TopicTable", "UnknownHistory", "UnknownReason"]
+__all__ = ["LogStart", "Loss", "LossListener", "Losses", "Marks", "TopicTable", "UnknownReason"]
 
 log = logging.getLogger("broker.hub")
 
@@ -71,11 +69,9 @@ EVICTED_RECORDS: Final = "ended"
 MAX_EVICTED_TOPICS: Final = 4_096
 """Maximum number of evicted topics that the hub remembers by name. When the oldest is dropped, every subscriber with an
 earlier watermark is assumed to have missed events."""
-MAX_INHERITED_TOPICS: Final = 4_096
-"""Maximum number of topics that an `UnknownHistory` lists. With more, all topics count as affected."""
 MAX_RULE_SETS: Final = 16
-"""Maximum number of configurations of retention rules that the hub remembers, or that an `UnknownHistory` lists. Beyond
-it, no topic is assumed to have been stored."""
+"""Maximum number of configurations of retention rules that the hub remembers. Beyond it, no topic is assumed to have
+been stored."""
 MAX_FORKS: Final = 16
 """Maximum number of incarnations before restores whose watermarks the hub remembers."""
 RESTART_INCREMENT: Final = 2**32
@@ -85,7 +81,7 @@ number of watermarks that the previous process can have sent without storing the
 Marks = Mapping[str, tuple[str, int]]
 """A subscriber's incarnation and watermark for each hub, by NodeId."""
 
-UnknownReason = Literal["", "forgot", "inherited", "joining", "missed", "other_log", "patterns", "restored", "rules"]
+UnknownReason = Literal["", "forgot", "missed", "other_log", "patterns", "restored", "rules"]
 """Why a reader may have missed events that the hub cannot count, which makes its verdict ``unknown``; or `KNOWN`.
 
 Readers get these codes on the wire. `REASONS` in protocol/log/messages.py and `UNKNOWN_HISTORY_REASONS` in
@@ -137,32 +133,6 @@ class LossListener:
 
     def on_released(self) -> None:
         """Handle an operator's acceptance of a restore, after which nothing is withheld."""
-
-
-@dataclass(frozen=True)
-class UnknownHistory:
-    """Describes the topics whose past events may be missing at a hub. Hubs exchange it in cluster/history.py.
-
-    Attributes:
-        all: Whether every topic is affected.
-        rules: Configurations of retention rules, each saying by topic pattern whether events are stored. A topic is
-            affected if any of the configurations does not store it.
-        topics: Further affected topics, by name.
-    """
-
-    all: bool = False
-    rules: Annotated[list[dict[str, bool]], Field(fail_fast=True)] = field(default_factory=list)
-    topics: Annotated[list[str], Field(fail_fast=True)] = field(default_factory=list)
-
-    def __bool__(self) -> bool:
-        return bool(self.all or self.rules or self.topics)
-
-    def __or__(self, other: UnknownHistory) -> UnknownHistory:
-        rules = self.rules + [one for one in other.rules if one not in self.rules]
-        topics = list(dict.fromkeys(self.topics + other.topics))
-        if len(rules) > MAX_RULE_SETS or len(topics) > MAX_INHERITED_TOPICS:
-            return UnknownHistory(all=True)
-        return UnknownHistory(self.all or other.all, rules, topics)
 
 
 class TopicTable(dict[str, T]):
@@ -253,20 +223,12 @@ class Losses(StoreListener):
         saved = ((name, Tombstone(*one)) for name, one in store.records(TOMBSTONE_RECORDS).items())
         self._tombstones = TopicTable(sorted(saved, key=lambda item: item[1].end))
 
-        # At other hubs.
-        self.inherited = UnknownHistory()
-        """The topics whose past events may be missing here because other hubs of the cluster have reported so."""
-        self._inherited_topics = TopicTrie()
-
         store.add_listener(self)
-        alone = not cluster.has_other_hubs  # others may have accepted events while this hub was down
-        self._open(stored, saved_state, alone=alone)
-        self.joining = not alone and not self.report(()).all
-        """Whether this hub has no history of its own, and has not learned yet which events the other hubs have."""
+        self._open(stored, saved_state)
 
     # The hub's start.
 
-    def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
+    def _open(self, stored: StoreState, saved_state: HubState) -> None:
         """Record what was lost since the hub's previous run."""
         store = self._store
         saved = self._store.records(LOG_RECORDS).get("incarnations")
@@ -279,18 +241,17 @@ class Losses(StoreListener):
         if not saved:  # migration: a store without incarnations has no tombstones either
             for name in store.records(EVICTED_RECORDS):
                 self.record_gap(name)
-        if store.head and not alone:
-            self.distrust_tokens()
         if store.persistent:
             store.put(LOG_RECORDS, "incarnations", self._incarnations.record())
             self._save_log()
             newest = max((one.watermark for one in stored.sequences.values()), default=0)
-            self._restore_watermarks(saved_state, newest, alone=alone)
+            self._restore_watermarks(saved_state, newest)
         elif saved_state.port is not None:  # a run that crashed has left no watermark, and may have had events
-            self.incarnation, self.saved_watermark = saved_state.mark or (self.incarnation, 2)
+            mark = None if self._cluster.was_member else saved_state.mark
+            self.incarnation, self.saved_watermark = mark or (self.incarnation, 2)
             self._forgotten_through = self.saved_watermark - 1 if self.saved_watermark > 1 else NO_WATERMARK
 
-    def _restore_watermarks(self, saved_state: HubState, newest: int, *, alone: bool) -> None:
+    def _restore_watermarks(self, saved_state: HubState, newest: int) -> None:
         """Continue the incarnation of a store whose events go up to the watermark ``newest``, or fork from it."""
         kind, key = INCARNATION_RECORD
         records = self._store.records(kind)
@@ -301,14 +262,18 @@ class Losses(StoreListener):
         self.saved_watermark = max(newest, recorded) + RESTART_INCREMENT
         self._newest_at_start = newest
         has_run_before = saved_state.port is not None
-        if record and (not has_run_before or saved_state.has_run_with(record)):
-            self._continue_incarnation(record, saved_state, alone=alone)
+        is_own = not has_run_before or saved_state.has_run_with(record or {})
+        if record and is_own and not self._cluster.was_member:
+            self._continue_incarnation(record, saved_state)
+        elif record and is_own:
+            self._begin_incarnation(former, newest, has_run_before=True)
+            self._report_loss("has belonged to one of several hubs")
         else:
             self._begin_incarnation(former, newest, has_run_before=has_run_before)
             self._report_other_store(has_record=bool(record), has_events=bool(newest), had_store=bool(saved_state.life))
         self._save_watermarks()
 
-    def _continue_incarnation(self, record: dict[str, Any], saved_state: HubState, *, alone: bool) -> None:
+    def _continue_incarnation(self, record: dict[str, Any], saved_state: HubState) -> None:
         """Take over the stored incarnation, and note that the restart has lost the events that were not stored."""
         self.incarnation = record["life"]
         self._lost_through = record.get("lost", NO_WATERMARK)
@@ -318,8 +283,6 @@ class Losses(StoreListener):
         first_complete = mark[1] if mark and mark[0] == self.incarnation else self.saved_watermark
         unstored_through = first_complete - 1
         self._forgotten_through = record["forgot"]
-        if not alone:  # other hubs may have accepted events of any topic meanwhile
-            self._forgotten_through = max(self._forgotten_through, unstored_through)
 
         *earlier, (last_rules, _) = record["eras"]
         past = [*earlier, (last_rules, unstored_through)]
@@ -373,7 +336,7 @@ class Losses(StoreListener):
 
     def _save_watermarks(self, evicted: Iterable[str] = ()) -> None:
         if self._store.persistent:
-            forgot = max(self._forgotten_through, 0) if self.inherited else self._forgotten_through
+            forgot = self._forgotten_through
             record = {"life": self.life, "number": self.saved_watermark, "forgot": forgot, "eras": self._rule_sets}
             self._store.put(*INCARNATION_RECORD, record | {"lost": self._lost_through, "forks": self._forks})
             for topic in evicted:
@@ -581,46 +544,6 @@ class Losses(StoreListener):
         if tombstone is None or tombstone.gap or topic.startswith(HUB_TOPIC_PREFIXES):
             return False
         return self._store.persistent and self._store.policy_for(topic) is not None
-
-    # Other hubs.
-
-    def report(self, incomplete: Iterable[str]) -> UnknownHistory:
-        """Return the topics of which this hub itself may lack events. ``incomplete`` names further ones."""
-        return UnknownHistory(
-            all=self._forgotten_through > NO_WATERMARK,
-            rules=[rules for rules, forgot in self._rule_sets if forgot > NO_WATERMARK and not all(rules.values())],
-            topics=[topic for topic in (*self._evicted, *incomplete) if not topic.startswith(HUB_TOPIC_PREFIXES)],
-        )
-
-    def inherit(self, unknown: UnknownHistory) -> bool:
-        """Adopt another hub's `report`, whose topic names must be valid. Return whether any of it is new."""
-        before = self.inherited
-        self.inherited = self.inherited | unknown
-        for topic in set(self.inherited.topics).difference(before.topics):
-            self._inherited_topics.add(topic)
-        if is_new := self.inherited != before:
-            self._save_watermarks()
-        return is_new
-
-    def at_other_hubs(self, patterns: Sequence[str]) -> Literal["", "inherited", "joining"]:
-        """Return why matching events may be missing from before this hub met the others, or `KNOWN`.
-
-        This concerns only readers that have no position from this hub.
-        """
-        unknown = self.inherited
-        store = self._store
-        if not (unknown or self.joining):
-            return KNOWN
-        patterns = [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
-        is_copied = self._cluster.has_one_log
-        by_gossip = any(not (is_copied and all_durable(store.rules, one)) for one in patterns)
-        if (
-            (unknown.all and by_gossip)
-            or any(not all_durable(rules, one) for rules in unknown.rules for one in patterns)
-            or any(map(self._inherited_topics.topics_matching, patterns))
-        ):
-            return "inherited"
-        return "joining" if self.joining and by_gossip else KNOWN
 
     # Subscriptions.
 

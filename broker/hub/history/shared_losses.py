@@ -9,7 +9,7 @@ from typing import NamedTuple
 import orjson
 
 from broker.hub.data_dir import HubState
-from broker.hub.history.losses import NO_WATERMARK, Losses, Marks, TopicTable, UnknownHistory
+from broker.hub.history.losses import NO_WATERMARK, Losses, Marks, TopicTable
 from broker.hub.store import INCARNATION_RECORD, StoreState
 from broker.hub.store.log_history import ACCEPTED_LOSS, RESTORE_RECORD, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
 from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
@@ -37,7 +37,8 @@ class SharedLosses(Losses):
 
     _store: SharedStore
 
-    def _open(self, stored: StoreState, saved_state: HubState, *, alone: bool) -> None:
+    def _open(self, stored: StoreState, saved_state: HubState) -> None:
+        alone = not self._cluster.has_other_hubs  # others may have accepted events while this hub was down
         store = self._store
         version = self._store.log_head.version
         self.saved_watermark = version
@@ -46,8 +47,8 @@ class SharedLosses(Losses):
         """The first watermark of this process. Its start is a commit."""
         is_known = saved_state.life in {self.life, *orjson.loads(store.record(MIGRATED_RECORD) or b"[]")}
         last = saved_state.mark[1] if saved_state.mark and alone and is_known else self._started
-        self._unstored_through = last - 1 if self._has_restarted or (alone and version > 1) else NO_WATERMARK
-        """The watermark up to which this hub has forgotten the events of topics that are not stored."""
+        self._unstored_through = last - 1 if self._has_restarted or not alone or version > 1 else NO_WATERMARK
+        """The watermark up to which this hub may lack events of the topics that are not stored."""
         self._evicted = TopicTable(
             sorted(((name, one.watermark) for name, one in self._tombstones.items()), key=lambda one: one[1])
         )
@@ -143,11 +144,6 @@ class SharedLosses(Losses):
         if not self._store.has_failed_over:  # or else that has lost the commits
             super()._record_restore(end)
 
-    def on_outsider(self) -> None:
-        """Take note of a hub that has another store. It may have accepted events while this one was down."""
-        if self._has_restarted:
-            self._forgotten_through = max(self._forgotten_through, self._started - 1)
-
     def on_loss(self) -> None:
         """Do nothing: the readers are told once the log has the loss."""
 
@@ -168,16 +164,8 @@ class SharedLosses(Losses):
         self._store.raise_version()
         self._store.when_stored(then)
 
-    def report(self, incomplete: Iterable[str]) -> UnknownHistory:
-        store = self._store
-        own = super().report(incomplete)
-        if self._cluster.has_outsiders:
-            return own
-        rules = [store.rules] if self._unstored_through > NO_WATERMARK and not all(store.rules.values()) else []
-        return UnknownHistory(rules=rules, topics=[name for name in own.topics if store.policy_for(name) is None])
-
     def find_watermark(self, marks: Marks, hub: str, newest: int, *, is_stored: bool) -> int | None:
-        if not is_stored or self._cluster.has_outsiders:
+        if not is_stored:
             own = marks.get(hub)
             marks = {"": own} if own and (self._has_restarted or own[1] >= self._started) else {}
         known = [(at, number) for era, number in marks.values() if (at := self._era_indexes.get(era)) is not None]

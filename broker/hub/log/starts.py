@@ -200,7 +200,7 @@ class Starts:
         late = [] if self._store.persistent else [one for one in patterns if not one.startswith(HUB_TOPIC_PREFIXES)]
         if any(state.ring.sequences.newest_evicted_index >= 0 for state in self._matching(late)):
             return "forgot"
-        return self._losses.since_watermark(0, late) or self._losses.at_other_hubs(patterns)
+        return self._losses.since_watermark(0, late)
 
     def find_values(self, reader: LogReader, done: Callable[[], None]) -> None:
         """Look up the last values that a started reader's token says are due, and then call ``done``."""

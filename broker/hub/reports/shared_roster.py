@@ -57,8 +57,8 @@ class SubscriberRecord:
 class _HubRecord:
     name: str | None = None
     state: Literal["running", "stopped", "unstored"] = "running"
-    """A hub is ``unstored`` while its subscribers are not in this log: it has another store, has yet to make its first
-    commit, or has not run since its store was moved here. The other hubs, or the move, then write this record."""
+    """A hub is ``unstored`` while its subscribers are not in this log: it has yet to make its first commit, or has
+    not run since the move of a store here. The other hubs, or the move, then write this record."""
     left_at: float | None = None
     """The store's time at which an ``unstored`` hub left."""
 

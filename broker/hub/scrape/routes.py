@@ -24,8 +24,8 @@ from broker.config import HubConfig
 from broker.http_server.server import NO_STORE, beyond_limit, keeping_open
 from broker.hub.access.admission import Admission
 from broker.hub.calls.messages import CallRouter
-from broker.hub.http_api import MAX_HTTP_REQUESTS, MAX_SECONDS, HttpApi
-from broker.hub.http_connection import HttpConnection, LimitReached
+from broker.hub.http.api import MAX_HTTP_REQUESTS, MAX_SECONDS, HttpApi
+from broker.hub.http.connection import HttpConnection, LimitReached
 from broker.hub.scrape.targets import Device, ScrapeTargets
 from broker.monitoring.exposition import PLAIN_CONTENT_TYPE
 from broker.monitoring.extension import labelled_counter
@@ -117,7 +117,7 @@ class ScrapeRoutes(Collector):
     async def _list(self, request: web.Request, connection: HttpConnection) -> web.Response:
         for operation in (SCRAPE_PREFIX + OWN, LIST_RIGHT):
             self._check_right(connection.node_id, operation)
-        devices = await asyncio.shield(asyncio.wrap_future(self._targets.devices()))
+        devices = self._targets.devices()
         rights = self._admission.permissions_of(connection.node_id)
         entries = [
             _entry(request.host, device, source)

@@ -1,20 +1,18 @@
 """Remembers the devices that allow scrapes, so that one which is switched off stays a target of Prometheus.
 
-A device's hub writes its record to the store. Hubs without a shared store send each other the records that change, and
-fetch all of them for each list, which makes up for any that they have missed.
+A device's hub writes its record to the store, from which the other hubs of a cluster read it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from concurrent.futures import Future
-from dataclasses import asdict, dataclass
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 import orjson
 
 from broker.hub.access.admission import Admission
-from broker.hub.cluster_queries import UNLIMITED, Answers, ClusterQueries, KeyedRows, Row
+from broker.hub.cluster_queries import Row
 from broker.hub.component import AccessChange, Component
 from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
@@ -30,13 +28,10 @@ from broker.runtime.clock import Clock
 __all__ = ["Device", "ScrapeTargets"]
 
 KIND: Final = "scrape"
-LIST_QUERY: Final = "scrape.list"
-CHANGE_QUERY: Final = "scrape.change"
 MAX_DEVICES: Final = 20_000
 """The number of records from which only NodeIds on the allow list get one. That list has a limit of its own."""
 KEYLESS_SECONDS: Final = 3_600.0
 """Seconds for which a spoke stays a target after it has left, if its NodeId ends with its process."""
-MIN_STEP_SECONDS: Final = 0.001
 
 
 class Device(NamedTuple):
@@ -52,7 +47,7 @@ class _Record:
     sources: tuple[str, ...]
     is_keyless: bool
     changed_at: float
-    """The Unix time of the last change, or of a keyless spoke's departure. Of two copies, the later one counts."""
+    """The Unix time of the last change, or of a keyless spoke's departure."""
 
     @staticmethod
     def read(row: Row) -> _Record:
@@ -68,7 +63,6 @@ class ScrapeTargets(Component, StoreListener):
         calls: CallTable,
         admission: Admission,
         store: TopicStore,
-        queries: ClusterQueries,
         metrics: HubMetrics,
         clock: Clock,
     ) -> None:
@@ -76,16 +70,12 @@ class ScrapeTargets(Component, StoreListener):
         self._calls = calls
         self._admission = admission
         self._store = store
-        self._queries = queries
         self._metrics = metrics
         self._clock = clock
         self._started_at = clock.time()
         self._records = {node_id: _Record.read(row) for node_id, row in store.records(KIND).items()}
-        self._shares_store = isinstance(store, SharedStore)
-        if self._shares_store:
+        if isinstance(store, SharedStore):
             store.add_listener(self)
-        queries.serve(LIST_QUERY, self._serve_list)
-        queries.serve(CHANGE_QUERY, self._serve_change)
 
     def is_listed(self, node_id: str, source: str) -> bool:
         """Return whether a device's source is a target, online or not."""
@@ -96,14 +86,6 @@ class ScrapeTargets(Component, StoreListener):
         heard = [one for one in self._calls.connections_of(node_id) if one.liveness is Liveness.RESPONSIVE]
         return {source for one in heard for source in sources_of(one.operations)} if heard else None
 
-    def devices(self) -> Future[list[Device]]:
-        """Return all targets. For a hub that does not answer, those that it has told of before are listed."""
-        if not self._shares_store:
-            return self._queries.ask(LIST_QUERY, None, self._list, max_rows=UNLIMITED, max_bytes=UNLIMITED)
-        listed: Future[list[Device]] = Future()
-        listed.set_result(self._list(Answers({}, [])))
-        return listed
-
     def forget(self, node_id: str) -> bool:
         """Remove a device from the targets, unless it can be scraped now. Return whether it was removed."""
         if node_id not in self._records or self.online_sources(node_id):
@@ -112,10 +94,8 @@ class ScrapeTargets(Component, StoreListener):
         self._store.put(KIND, node_id, None)
         return True
 
-    def _list(self, answers: Answers) -> list[Device]:
-        for answer in answers.by_hub.values():
-            for node_id, row in answer.rows:
-                self._adopt(node_id, _Record.read(row))
+    def devices(self) -> list[Device]:
+        """Return all targets."""
         for node_id in [node_id for node_id, record in self._records.items() if self._has_expired(record)]:
             self.forget(node_id)
         return [
@@ -156,33 +136,14 @@ class ScrapeTargets(Component, StoreListener):
             self._change(node_id, known.sources, is_keyless=True)
 
     def _change(self, node_id: str, sources: tuple[str, ...], is_keyless: bool) -> None:
-        now = self._clock.time()
-        if (known := self._records.get(node_id)) is not None:  # another hub's clock may be ahead
-            now = max(now, known.changed_at + MIN_STEP_SECONDS)
-        record = _Record(sources, is_keyless, now)
-        if self._adopt(node_id, record) and not self._shares_store:
-            self._queries.ask(CHANGE_QUERY, {"node_id": node_id, **asdict(record)}, lambda _: None)
-
-    def _adopt(self, node_id: str, record: _Record) -> bool:
-        """Store a record if it is news and there is room, and return whether it was stored."""
-        known = self._records.get(node_id)
-        if known is not None and known.changed_at >= record.changed_at:
-            return False
-        if known is None and len(self._records) >= MAX_DEVICES and node_id not in self._admission.policy.allow:
+        is_full = len(self._records) >= MAX_DEVICES
+        if is_full and node_id not in self._records and node_id not in self._admission.policy.allow:
             self._metrics.record_limit("scrape_targets")
-            return False
-        self._records[node_id] = record
+            return
+        record = self._records[node_id] = _Record(sources, is_keyless, self._clock.time())
         self._store.put(KIND, node_id, record)
-        return True
 
     # Other hubs.
-
-    def _serve_list(self, _input: Any, after: str) -> tuple[Row, KeyedRows]:
-        return {}, ((node_id, asdict(self._records[node_id])) for node_id in sorted(self._records) if node_id > after)
-
-    def _serve_change(self, input: Any, _after: str) -> tuple[Row, KeyedRows]:
-        self._adopt(input["node_id"], _Record.read(input))
-        return {}, ()
 
     def on_updated(self, created: Sequence[str], records: Collection[tuple[str, str]]) -> None:
         assert isinstance(self._store, SharedStore)

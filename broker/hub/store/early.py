@@ -1,13 +1,11 @@
-"""Stores *early events*: those that arrived ahead of missing ones which only another hub can supply
-(hub/gossip/swarm.py).
+"""Migrates *early events* into their topics.
 
-They have no topic index yet, but their publisher must not have to wait for that hub. So they are stored as records
-until the ring accepts them.
+Up to 0.7.0, a member of a cluster without Redis stored as records the events that arrived ahead of missing ones which
+only another hub could supply.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -17,44 +15,10 @@ from broker.hub.store.topic_store import OpenedStore, TopicStore
 from broker.protocol.codec import decode
 from broker.protocol.topics.retention import ttl_of
 
-__all__ = ["EARLY_RECORDS", "EarlyEvents", "append_early_events", "index_early_events"]
+__all__ = ["EARLY_RECORDS", "append_early_events", "index_early_events"]
 
 EARLY_RECORDS: Final = "early"
 """Kind of the stored records that hold events which arrived out of order and wait for missing earlier ones."""
-
-Key = tuple[str, str]
-
-
-class EarlyEvents:
-    """Stores one topic's events that arrived out of order and wait for missing earlier ones. Their number is bounded by
-    what the topic's gossip swarm holds back."""
-
-    def __init__(self, store: TopicStore, topic: str) -> None:
-        self._store = store
-        self._topic = topic
-        self._seqs: dict[Key, deque[int]] = {}
-
-    def put(self, events: Iterable[tuple[Key, int, bytes]]) -> None:
-        """Store events that wait for missing earlier ones, given as ((publisher, epoch), seq, frame) in the order of
-        their sequence numbers."""
-        for key, seq, frame in events:
-            self._seqs.setdefault(key, deque()).append(seq)
-            self._store.put(
-                EARLY_RECORDS, self._record_key(key, seq), [self._topic, *key, seq, frame.decode(), self._store.now()]
-            )
-
-    def discard_through(self, key: Key, newest: int) -> None:
-        """Delete the stored out-of-order events of one (publisher, epoch) up to sequence number ``newest``. The topic's
-        ring buffer must have accepted those events in this turn of the event loop, so that both changes are in one
-        commit."""
-        seqs = self._seqs.get(key)
-        while seqs and seqs[0] <= newest:
-            self._store.put(EARLY_RECORDS, self._record_key(key, seqs.popleft()), None)
-        if not seqs:
-            self._seqs.pop(key, None)
-
-    def _record_key(self, key: Key, seq: int) -> str:
-        return " ".join((self._topic, *key, str(seq)))
 
 
 def append_early_events(opened: OpenedStore, store: TopicStore, watermark: int) -> None:

@@ -38,6 +38,7 @@ from broker.hub.store.redis_scripts import (
     COMMIT,
     CONFIRM,
     HEARTBEAT,
+    HUB_TIMEOUT,
     OPEN,
     POLL,
     PREFIX,
@@ -267,9 +268,7 @@ class RedisStore:
     async def _load(self) -> StoreState:
         await self._server.execute(("PING",))
         await self._committer.check_server()
-        if (life := await self._server.execute(log_script(OPEN, self._hub))) is None:
-            raise StoreError(f"{self._server.name} has its topics in a newer format: run the version that wrote it")
-        self._life, recorded = life, self._commit_file.read() if self._commit_file else 0
+        self._life, recorded = await self._open(), self._commit_file.read() if self._commit_file else 0
         is_behind = await Migration(self._server, self._hub, recorded, self._commit).run()
         self._must_reload = True
         update = await self._commit(LogChange())
@@ -281,6 +280,22 @@ class RedisStore:
             {key: value for key, value in update.records.items() if value},
             update.head.offset,
         )
+
+    async def _open(self) -> int:
+        """Return the id of this process among the log's writers, once no hub of an earlier release runs."""
+        deadline = time.monotonic() + HUB_TIMEOUT + HEARTBEAT_INTERVAL
+        running = f"a hub of 0.7.0 or earlier is running on {self._server.name}, and cannot share it with this release"
+        has_warned = False
+        while not (life := await self._server.execute(log_script(OPEN, self._hub))):
+            if life is None:
+                raise StoreError(f"{self._server.name} has its topics in a newer format: run the version that wrote it")
+            if time.monotonic() > deadline:
+                raise StoreError(f"{running}\nstop all its hubs, and then start the upgraded ones")
+            if not has_warned:  # a killed hub counts as running for a while
+                has_warned = True
+                log.warning("waiting up to %g s: %s", HUB_TIMEOUT + HEARTBEAT_INTERVAL, running)
+            await asyncio.sleep(POLL_INTERVAL)
+        return int(life)
 
     async def _close(self) -> None:
         """Wait until no failover can undo a confirmed commit, and tell the other hubs not to wait for this one."""

@@ -19,6 +19,7 @@ __all__ = [
     "CONFIRM",
     "FORMAT",
     "HEARTBEAT",
+    "HUB_TIMEOUT",
     "LEASE_KEY",
     "OPEN",
     "POLL",
@@ -29,7 +30,8 @@ __all__ = [
     "log_script",
 ]
 
-FORMAT: Final = 3
+FORMAT: Final = 4
+"""Format 3 has the same keys. Its hubs, up to 0.7.0, cannot link with later ones, and the new number keeps them out."""
 PREFIX: Final = "broker:log"
 _KEYS: Final = [f"{PREFIX}:{name}" for name in ("head", "topics", "records", "log")]
 LEASE_KEY: Final = "broker:names:lease"
@@ -159,12 +161,20 @@ end
 
 OPEN: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_WRITER}
 local found = call('HGET', HEAD, 'format')
-if found and found ~= '{FORMAT}' then return false end
+if found == '3' then
+  local running = call('ZCOUNT', key('hubs'), now() - {HUB_TIMEOUT * 1000}, now() + {HUB_TIMEOUT * 1000})
+  local own = tonumber(call('ZSCORE', key('hubs'), ARGV[1]) or 0)
+  if running > (math.abs(now() - own) <= {HUB_TIMEOUT * 1000} and 1 or 0) then return 0 end
+  call('HSET', HEAD, 'format', {FORMAT})
+elseif found and found ~= '{FORMAT}' then
+  return false
+end
 local life = math.max(writer(ARGV[1]) + 1, now())
 call('HSET', key('writers'), ARGV[1], format('%d 0 0 0', life))
 return life
 """
-"""Takes a hub's NodeId, and returns the id of its process, which stops earlier ones from writing."""
+"""Takes a hub's NodeId, and returns the id of its process, which stops earlier ones from writing. Returns 0 while
+other hubs may run on format 3, and nothing for an unknown format."""
 
 HEARTBEAT: Final = f"""#!lua flags=no-cluster,allow-oom{_COMMON}{_NEWS}{_CLOCK}
 local era, known, since, hub, estimate = unpack(ARGV)

@@ -67,6 +67,11 @@ class LogHead(NamedTuple):
     late_from: int = 0
     late_to: int = 0
 
+    @property
+    def capability(self) -> str:
+        """The capability by which hubs recognise that they have the same log."""
+        return f"log/{self.id:x}"
+
 
 class Era(NamedTuple):
     """A stretch of a log's history. A new one begins whenever the server may have lost commits, and when the retention

@@ -30,7 +30,8 @@ A row for each event would cost a third of the speed and of the space."""
 MAX_EXPIRY_ERROR: Final = 1.0
 """Seconds by which a row with ``ttl=0`` may expire after its commit, because a hub estimates a shared log's clock."""
 REPLACED: Final = 1.0
-"""A topic's ``expires`` if its newest event is no last value, because another hub had one after it."""
+"""A topic's ``expires`` if its newest event is no last value, because another hub had one after it. Only the
+members of a cluster without Redis have stored this, up to 0.7.0."""
 WAIVED: Final = 0.5
 """A topic's ``expires`` if an operator has accepted the loss of its last value. The next event overwrites it."""
 

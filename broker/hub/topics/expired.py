@@ -15,7 +15,6 @@ from collections import OrderedDict
 from itertools import takewhile
 from typing import Final
 
-from broker.hub.cluster_state import Cluster
 from broker.hub.sessions import Sessions
 from broker.hub.store.topic_store import StoreListener
 from broker.hub.topics.lagging import LaggingSubscribers
@@ -34,13 +33,10 @@ VISITS_PER_REMOVAL: Final = 16
 class ExpiredSequences(StoreListener):
     """Finds the expired sequences of durable topics, and forgets the oldest when there are too many."""
 
-    def __init__(
-        self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions, cluster: Cluster
-    ) -> None:
+    def __init__(self, registry: TopicRegistry, lagging: LaggingSubscribers, sessions: Sessions) -> None:
         self._by_name = registry.by_name
         self._lagging = lagging
         self._sessions = sessions
-        self._cluster = cluster
         self._successors: OrderedDict[RingSequence, tuple[str, int]] = OrderedDict()
         """Each successor's topic, and the index of its newest event when it was found. The oldest is first."""
 
@@ -90,12 +86,11 @@ class ExpiredSequences(StoreListener):
         return runs
 
     def _may_forget(self, state: TopicState, sequence: RingSequence) -> bool:
-        """Return whether no connection, swarm or hub with another store can bring a sequence's events again."""
+        """Return whether no connection or swarm can bring a sequence's events again."""
         key = sequence.publisher, sequence.epoch
         return (
             state.publishers.get(key) not in self._sessions
             and state.announced.get(key, (0,))[-1] <= sequence.newest
             and state.ingress.is_direct
             and not state.file_search.has_files  # a receiver has no watermark, so its replay would read the whole topic
-            and not self._cluster.crosses_by_link(state.topic, is_stored=True)
         )

@@ -462,28 +462,22 @@ class LaggingSubscribers:
 
     def count_read(self, state: TopicState, peer: int, events: int, *, repaired: bool = True) -> None:
         """Count the events that a subscriber was sent other than live."""
-        if not self._sessions.is_hub(peer):
-            state.counters.delivered += events
-            state.counters.repaired += events if repaired else 0
+        state.counters.delivered += events
+        state.counters.repaired += events if repaired else 0
 
     def count_reads(self, peer: int, events: Mapping[TopicState, int]) -> None:
         """Do what `count_read` does, for many topics."""
-        if self._sessions.is_hub(peer):
-            return
         for state, count in events.items():
             state.counters.delivered += count
             state.counters.repaired += count
 
     def count_lost(self, state: TopicState, peer: int, spans: Iterable[Span], at_most: float = math.inf) -> None:
-        """Count the events that a subscriber is told are lost, except history that it only asked to have replayed.
-
-        Another hub is no subscriber: it counts the loss for its own.
-        """
+        """Count the events that a subscriber is told are lost, except history that it only asked to have replayed."""
         history = self.replays.newest(peer, state.topic)
         count = sum(
             max(0, last - max(first - 1, history.get((publisher, epoch), 0))) for publisher, epoch, first, last in spans
         )
-        if (count := int(min(count, at_most))) and not self._sessions.is_hub(peer):
+        if count := int(min(count, at_most)):
             state.counters.lost += count
             self._sessions.count_lost(peer, count)
 

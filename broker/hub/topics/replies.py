@@ -229,7 +229,7 @@ class Replies:
                 elif state.ring.sequences.newest_evicted_index >= start.index:
                     request.gap = request.gap or "forgot"
             forgot = self._losses.since_watermark(watermark, request.patterns)
-            request.gap = request.gap or forgot or self._losses.at_other_hubs(request.patterns)
+            request.gap = request.gap or forgot
             request.is_restored = bool(forgot) and self._losses.is_restored_since(watermark)
             done()
 

@@ -65,12 +65,6 @@ class SharedTopics(Topics, StoreListener):
             state.stored.publishers = state.publishers
         return state.stored is not None
 
-    def on_hub_connected(self, hub: Session) -> None:
-        if self._store.capability not in hub.registration.capabilities and not self._cluster.has_outsiders:
-            log.warning("hub %s has another store, so all events pass to it and are stored twice", hub.label)
-            self._cluster.has_outsiders = True
-            self._losses.on_outsider()
-
     # Events of other hubs, and publishers that come from them.
 
     def open_forwarded(self, topic: str) -> TopicState:
@@ -81,10 +75,21 @@ class SharedTopics(Topics, StoreListener):
         return self.get_or_open_internal(topic)
 
     def accept_forwarded(self, state: TopicState, publisher: str, epoch: str, seq: int, frames: list[bytes]) -> None:
-        """Deliver consecutive events that were published at another hub."""
-        if len(state.pending) > state.replicated:  # only the last pending events count as this hub's own
-            self._lagging.flush_topic(state)
-        self._ingress.extend(state, publisher, epoch, seq, frames, replicated=True)
+        """Deliver those of some consecutive events that the hub lacks. They were published at another hub, and no
+        earlier ones will come."""
+        if not state.ingress.is_direct:
+            state.ingress.on_relayed(publisher, epoch, seq, frames)
+        if (known := max(0, state.ring.newest(publisher, epoch) + 1 - seq)) < len(frames):
+            self.accept(state, publisher, epoch, seq + known, frames[known:], replicated=True)
+
+    def give_up(self, state: TopicState, key: tuple[str, str], last: int) -> None:
+        """Report as lost the events up to ``last`` that the hub lacks of a sequence, because their hub does too."""
+        if not state.ingress.is_direct:
+            state.ingress.on_relayed(*key, last + 1, [])
+            return
+        if not state.ring.sequences.get(*key):  # or subscribers would take the next event for the first
+            self.begin_sequence(state, *key, 1)
+        self.skip_to(state, *key, last)
 
     def _answer_head(self, peer: int, publisher: str, head: ProgressMessage) -> None:
         state = self.by_name.get(head.topic)
@@ -246,9 +251,7 @@ class SharedTopics(Topics, StoreListener):
         for listener in self._listeners:
             listener.before_logged(state, lacking)
         for run in lacking:
-            state.ingress.on_logged(run.publisher, run.epoch, run.first, run.frames)
-            if (known := max(0, newest(run.publisher, run.epoch) + 1 - run.first)) < run.events:
-                self.accept_forwarded(state, run.publisher, run.epoch, run.first + known, run.frames[known:])
+            self.accept_forwarded(state, run.publisher, run.epoch, run.first, run.frames)
         self._lagging.flush_topic(state)
         return True
 
@@ -276,7 +279,7 @@ class SharedTopics(Topics, StoreListener):
             self._lagging.send_from(state, begin)
         if not state.ingress.is_direct:
             for key, one in sequences.items():
-                state.ingress.on_logged(*key, one.newest + 1, [])
+                state.ingress.on_relayed(*key, one.newest + 1, [])
 
     def _count_skipped(self, state: TopicState, events: int) -> None:
         """Count events that this hub has never had as published, so that all hubs report the same for a topic."""

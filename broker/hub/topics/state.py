@@ -108,8 +108,8 @@ class IngressHandler:
         hub now waits for them."""
         return False
 
-    def on_logged(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
-        """Handle a sequence's events from the number ``first`` on that a shared log has, and the ring may lack. No
+    def on_relayed(self, publisher: str, epoch: str, first: int, frames: list[bytes]) -> None:
+        """Handle a sequence's events from the number ``first`` on, which come from another hub or a shared log. No
         earlier ones will come."""
 
     def on_settled(self) -> None:
@@ -118,10 +118,6 @@ class IngressHandler:
     def heads_beyond_ring(self) -> dict[tuple[str, str], int]:
         """Return the newest known sequence number of each (publisher, epoch) that has events which are not in the
         topic's ring buffer yet."""
-        return {}
-
-    def live_starts(self) -> dict[tuple[str, str], int]:
-        """Return where a new live subscriber starts in the sequences whose missing events are known to be old."""
         return {}
 
     def lost_beyond_ring(self, key: tuple[str, str], first: int, last: int) -> list[tuple[int, int]]:
@@ -162,7 +158,6 @@ class TopicState:
         "counters",
         "credit",
         "durable",
-        "expiries",
         "fan_out_set",
         "file_search",
         "forgotten",
@@ -171,14 +166,12 @@ class TopicState:
         "held_back",
         "ingress",
         "lagging",
-        "lost_value",
         "paused",
         "pending",
         "published",
         "published_bytes",
         "publishers",
         "queued",
-        "replaced",
         "replicated",
         "resends",
         "ring",
@@ -240,12 +233,6 @@ class TopicState:
         """The result of the last search for the topic's newest file (hub/files.py)."""
         self.sweep_index = 0
         """The index that retention must reach before the hub next looks for expired sequences (expired.py)."""
-        self.replaced = -1
-        """The log position at which another hub had an event that this one will not get, if any."""
-        self.lost_value: dict[tuple[str, str], int] = {}
-        """By its sequence, the number of another hub's last value that this hub will not get."""
-        self.expiries: dict[tuple[str, str, int], float] = {}
-        """By origin, when the events expire whose ttl began at another hub, until they are committed here."""
         self.durable = False
         """Whether the topic's acknowledged events are in a store that survives a restart."""
         self.credit = 0
@@ -319,10 +306,9 @@ class TopicState:
 
     @property
     def is_replaced(self) -> bool:
-        """Whether the newest event is no last value, because another hub had one after it."""
+        """Whether the newest event is stored as `REPLACED`, and so is no last value."""
         stored = self.stored
-        end = self.ring.next_index
-        return self.replaced == end or bool(stored and stored.expires == REPLACED and stored.stored == end)
+        return bool(stored and stored.expires == REPLACED and stored.stored == self.ring.next_index)
 
     def has_last(self, now: float) -> bool:
         """Return whether the topic has a last value."""

@@ -200,7 +200,7 @@ class Watermarks(LossListener):
     @property
     def are_shared(self) -> bool:
         """Whether all hubs of the cluster know this one's watermarks."""
-        return self._cluster.has_one_log
+        return self._cluster.shares_store
 
     def _notice(self, number: int) -> dict[str, Any]:
         """Return the message which tells a subscriber that it has been sent everything before a watermark."""
@@ -278,10 +278,6 @@ class Watermarks(LossListener):
             starts = position.beginnings(state, changed_only=resubscribe, among=listed.get(state))
             if firsts := request.firsts:
                 starts = [one._replace(first=firsts.get((state.topic, *one[:2]), one.first)) for one in starts]
-            if since is None and not (resubscribe or request.settle) and (live := state.ingress.live_starts()):
-                starts = [one._replace(first=max(one.first, live.get(one[:2], 0))) for one in starts]
-            if since == "last" and state.is_replaced:
-                starts = [one._replace(first=state.lost_value.get(one[:2], one.first)) for one in starts]
             if request.settle:
                 starts = state.with_held(starts, is_shared=self._cluster.has_other_hubs)
             if state in unlisted:
@@ -328,8 +324,7 @@ class Watermarks(LossListener):
         if any(one.ring.sequences.newest_evicted_index >= one.ring.index_after_watermark(watermark) for one in states):
             return "forgot"
         fresh = not isinstance(since, Mapping)
-        forgot = self._losses.since_watermark(watermark, patterns, fresh=fresh, only_values=since == "last")
-        return forgot or ("" if watermark else self._losses.at_other_hubs(patterns))
+        return self._losses.since_watermark(watermark, patterns, fresh=fresh, only_values=since == "last")
 
     def _unlisted_events(self, states: Sequence[TopicState], watermark: int) -> dict[TopicState, bool]:
         """Return the stored topics that have had events after ``watermark`` in sequences that the hub has forgotten,
@@ -409,8 +404,7 @@ class Watermarks(LossListener):
             self._intervals += interval / WATERMARK_INTERVAL
             if swarms := self._intervals >= INTERVALS_PER_SWARM_WATERMARK:
                 self._intervals = 0.0
-            has_other_logs = self._cluster.has_other_hubs and not self._cluster.has_one_log
-            self.broadcast(swarms=swarms, idle=has_other_logs or self._registry.is_full)
+            self.broadcast(swarms=swarms, idle=self._registry.is_full)
             self._sent_at = now
 
     def broadcast(self, *, swarms: bool, idle: bool = True) -> tuple[str, int]:

@@ -7,9 +7,7 @@ the store reports them as stored, the ring may evict them, and their publishers 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import groupby
 
-from broker.hub.history.cursor import part_of
 from broker.hub.sessions import Sessions
 from broker.hub.store import BLOCK_OFFSETS, SequenceRow, StoredRun, StoreState
 from broker.hub.store.shared_store import SharedStore
@@ -86,7 +84,7 @@ class StoreWriter(StoreListener):
                 runs.append(tuple.__new__(StoredRun, row))  # three times as fast as the constructor
                 start = end
                 first = first + events
-        return list(_with_expiries(runs, state, topic)) if state.expiries else runs
+        return runs
 
     def _update_sequences(self, state: TopicState, topic: StoredTopic) -> None:
         """Give the store the rows of a topic's changed sequences."""
@@ -143,17 +141,6 @@ class StoreWriter(StoreListener):
                 self._warned.add(peer)
                 detail = {"code": "STORE_FAILS", "message": self._store.failure, "about": topic}
                 self._sessions.send(peer, "hub.error", detail)
-
-
-def _with_expiries(runs: list[StoredRun], state: TopicState, topic: StoredTopic) -> Iterator[StoredRun]:
-    """Split new rows so that the events which another hub has replayed expire when they do there."""
-    for run in runs:
-        seqs = range(run.first, run.last + 1)
-        end = run.start
-        for expires, same in groupby(state.expiries.pop((run.publisher, run.epoch, seq), run.expires) for seq in seqs):
-            part = part_of(run, end, end := end + len(list(same)))
-            topic.expires = expires
-            yield part._replace(size=sum(map(len, part.frames)), expires=expires)
 
 
 class SharedWriter(StoreWriter):

@@ -77,8 +77,6 @@ UNKNOWN_HISTORY_REASONS: Final = {
     WITHHELD: f"the hub's store was restored, so it withholds last values that may be out of date; {END_WITHHOLDING}",
     "refused": "the hub has refused a pattern",
     "not_copied": "events at another hub do not reach this hub: its retention rules exclude a subscribed topic",
-    "joining": "the hub has not learned yet which earlier events the other hubs of its cluster have",
-    "inherited": "the hub got its history from another hub, which cannot tell whether earlier events are missing",
     "plain": "this hub does not report where sequences start",
 }
 """Explanations of why a subscription cannot tell whether it missed events (the verdict ``unknown``), keyed by the

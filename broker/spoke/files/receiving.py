@@ -57,8 +57,6 @@ __all__ = ["Receiver", "follow", "receiving"]
 
 log = logging.getLogger("broker.spoke")
 
-BEHIND_INTERVAL: Final = 1.0
-"""Seconds without a piece after which a hub that was catching up is asked again."""
 RESTORED_INTERVAL: Final = 30.0
 """Seconds after which a hub is asked again whether an operator has accepted its loss of events."""
 HELD_INTERVAL: Final = 5.0
@@ -260,9 +258,6 @@ class Receiver:
             async with in_background(self._watch_path()):
                 files = self._files = await self._ask()
             self._report_loss()
-            if files.is_behind:
-                await self._wait_for_hub(files, progress)
-                continue
             sending = {one.sha256 for one in files.with_state("sending")}
             if self._replaced is None:
                 awaited |= sending
@@ -321,12 +316,6 @@ class Receiver:
                 self._fetcher = self._by_events
             if (files := await self._fetcher.ask()) is not None:
                 return files
-
-    async def _wait_for_hub(self, files: FileList, progress: Progress | None) -> None:
-        self._log_once(logging.INFO, f"the hub is catching up on {self._topic} with another hub; waiting")
-        with suppress(Unavailable):
-            await self._fetcher.want(files.with_state("sending"), files)
-        await self._wait(progress, expects_pieces=True, patience=BEHIND_INTERVAL)
 
     async def _wait(self, progress: Progress | None, *, expects_pieces: bool, patience: float | None) -> None:
         async with in_background(self._watch_path()):

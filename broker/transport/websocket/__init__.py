@@ -2,6 +2,6 @@
 message.
 
 framing.py implements the parts of RFC 6455 that picows does not. connection.py adapts a WebSocket to the transport
-interface, and server.py and client.py implement the two sides of the login. hub/web.py decides which HTTP requests may
-open a WebSocket.
+interface, and server.py and client.py implement the two sides of the login. hub/http/web.py decides which HTTP requests
+may open a WebSocket.
 """

@@ -1,5 +1,5 @@
 """The hub's WebSocket server. It takes a connection over from aiohttp, sends a login challenge, and registers the
-connection once the client has proven its NodeId. hub/web.py checks origins, proxies and TLS before that."""
+connection once the client has proven its NodeId. hub/http/web.py checks origins, proxies and TLS before that."""
 
 from __future__ import annotations
 

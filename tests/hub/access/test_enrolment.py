@@ -20,7 +20,7 @@ from tests.hub.access.rig import (
     identity,
     listed,
 )
-from tests.rig import TIMEOUT, a_hub, details, take, until
+from tests.rig import TIMEOUT, details, take, until
 
 
 async def may_publish(spoke, topic):
@@ -207,19 +207,3 @@ async def test_bad_requests_are_refused_and_change_nothing(tmp_path):
 def test_a_misplaced_placeholder_is_refused(action, pattern, reason):
     with pytest.raises(ValueError, match=reason):
         HubConfig(access={"scopes": {"kiosk": {action: [pattern]}}})
-
-
-@pytest.mark.slow
-async def test_hubs_without_redis_share_names_but_refuse_uses(tmp_path):
-    secret, node_id = identity()
-    async with closed_hub(tmp_path / "a", access=ACCESS) as one:
-        join = (await administer(one, "invite", scopes=["realm"]))["ticket"]
-        async with a_hub(open=False, data=tmp_path / "b", access=ACCESS, join=join) as two:
-            with pytest.raises(ValidationFailed, match="without a shared Redis"):
-                await fleet_invite(one)
-            await enrol((await administer(one, "invite", scopes=["kiosk"]))["ticket"], "k1", secret)
-            await until(lambda: two.router.admission.holder_of("k1") == node_id)
-            with pytest.raises(Refused, match="is taken"):
-                await enrol((await administer(two, "invite", scopes=["kiosk"]))["ticket"], "k1")
-            async with device(Ticket(two.node_id, Ticket.decode(two.ticket).addrs), None, secret) as spoke:
-                assert await may_publish(spoke, "sales.k1")

@@ -11,17 +11,16 @@ import pytest
 from broker.hub import leftovers
 from broker.hub.store import StoreError
 from broker.hub.store.sqlite import SqliteStore
-from broker.protocol.ticket import Ticket
 from broker.protocol.wire import CloseCode
 from tests.hub import http_rig
 from tests.hub.access.leftovers_rig import EXPECTED, at, ban, kinds, leave_some, publish, send
 from tests.hub.access.rig import identity
-from tests.hub.cluster.rig import WITHOUT_REDIS, cluster
+from tests.hub.cluster.rig import UNSTORED, cluster, keep_stopped_hubs
 from tests.rig import TIMEOUT, a_hub, a_peer, take, until
 
 ADMIN, ADMIN_ID = identity()
 BAD, BAD_ID = identity()
-NOTHING = {"topics": [], "tickets": {}, "incomplete": [], "unanswered": []}
+NOTHING = {"topics": [], "incomplete": [], "unanswered": []}
 
 
 def hub_with(**config):
@@ -35,7 +34,7 @@ async def test_each_ban_lists_the_last_values_and_newest_files(store, tmp_path):
         await leave_some(hub, BAD, tmp_path)
         found = await ban(admin, BAD_ID)
         assert (kinds(found), found["incomplete"]) == (EXPECTED, [])
-        assert {(row["stored"], row["hub"]) for row in found["topics"]} == {(store != "none", None)}
+        assert {row["stored"] for row in found["topics"]} == {store != "none"}
         assert await ban(admin, BAD_ID) == found
         assert await ban(admin, identity()[1]) == NOTHING
 
@@ -143,19 +142,16 @@ async def test_a_ban_succeeds_although_its_search_fails(monkeypatch):
 
 
 @pytest.mark.slow
-async def test_joined_hubs_each_list_their_copy_and_a_missing_hub_is_named(tmp_path):
-    config = {"admission": {"admins": [ADMIN_ID]}} | WITHOUT_REDIS
+async def test_an_unstored_topic_is_listed_once_and_a_missing_hub_is_named(tmp_path, monkeypatch):
+    keep_stopped_hubs(monkeypatch)
+    config = {"admission": {"admins": [ADMIN_ID]}} | UNSTORED
     async with cluster(tmp_path, config, config) as (one, two), at(one, ADMIN) as admin:
         await leave_some(two, BAD, tmp_path)
         async with at(one) as reader, reader.subscribe("t.other", since="last") as events:
             await take(events, 1)
         found = await ban(admin, BAD_ID)
         assert found["incomplete"] == []
-        assert kinds({"topics": [row for row in found["topics"] if row["hub"] == two.node_id]}) == EXPECTED
-        tickets = {hub: Ticket.decode(ticket) for hub, ticket in found["tickets"].items()}
-        assert {hub: (ticket.node_id, ticket.secret, ticket.others) for hub, ticket in tickets.items()} == {
-            hub.node_id: (hub.node_id, None, ()) for hub in (one, two)
-        }
+        assert kinds(found) == EXPECTED
         await two.__aexit__(None, None, None)
         found = await ban(admin, BAD_ID)
         assert (found["incomplete"], [hub["name"] for hub in found["unanswered"]]) == (["cluster"], ["hub1"])

@@ -6,21 +6,23 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import AsyncMock
 
 from broker import Hub
+from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.hub.cluster import membership
-from broker.hub.cluster.history import HistoryExchange
+from broker.hub.cluster_state import Cluster
 from broker.hub.spokes.registrations import Registrations
 from broker.protocol.ticket import Ticket
+from broker.protocol.wire import CLUSTER_CAPABILITY
 from tests.redis.in_memory_rig import on_redis
 from tests.rig import Peer, a_hub, a_peer, until
 
 FAST: dict[str, Any] = {"open": True, "http": "off"}
-WITHOUT_REDIS: dict[str, Any] = {"store": {}}
-"""The config with which a hub of `cluster` has a store of its own."""
+UNSTORED: dict[str, Any] = {"topics": {"retention": {">": False}}}
 
 
 def invite_ticket(hub, *scopes):
@@ -75,20 +77,11 @@ def send_control(spoke, type, detail):
     spoke._link.control(type, detail)
 
 
-def has_history_report(hub):
-    """Return whether another hub has told this one which history it lacks."""
-    return bool(hub.router.links._history._losses)
-
-
-def before_history_report(monkeypatch, callback):
-    """Call ``callback`` whenever a hub is about to apply another hub's history report."""
-    inherit = HistoryExchange._inherit
-
-    def observed(*arguments):
-        callback()
-        inherit(*arguments)
-
-    monkeypatch.setattr(HistoryExchange, "_inherit", observed)
+def add_former_member(data):
+    """Make a stopped hub's directory that of a member of a cluster without Redis, and return the other's NodeId."""
+    state = Cluster.load(data, "", Random())
+    state.add(Ticket(node_id := ext.node_id(bytes(range(32))), ("127.0.0.1:1",)))
+    return node_id
 
 
 def cluster_invite(hub: Hub) -> str:
@@ -134,7 +127,7 @@ async def knows(hub: Hub, operation: str, providers: int = 1) -> None:
 
 
 @asynccontextmanager
-async def fake_hub(hub: Hub, capabilities=("realm/1", "cluster.calls/1"), **options: Any) -> AsyncIterator[Peer]:
+async def fake_hub(hub: Hub, capabilities=(CLUSTER_CAPABILITY,), **options: Any) -> AsyncIterator[Peer]:
     """Connect a raw peer that registers as another hub of the cluster, on the same Redis."""
     async with a_peer(only(hub), hello=False, **options) as peer:
         capabilities = (*capabilities, hub.router.store.capability)

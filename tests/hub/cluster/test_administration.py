@@ -12,7 +12,7 @@ from broker import connect
 from broker.errors import AccessDenied, ValidationFailed
 from broker.hub import cluster_queries
 from broker.hub.console import watch
-from broker.protocol.wire import QUERIES, CloseCode
+from broker.protocol.wire import CLUSTER_CAPABILITY, CloseCode
 from tests.cli.processes import broker
 from tests.hub.cluster.administration_rig import admin_of, only, reasons
 from tests.hub.cluster.rig import invite_ticket, keep_stopped_hubs
@@ -220,7 +220,7 @@ async def test_a_hub_that_hangs_or_disconnects_is_named(tmp_path, monkeypatch):
         a_peer(hub.ticket, hello=False) as hung,
     ):
         hung.send("hub.register", {
-            "name": "hung", "operations": [], "capabilities": ["realm/1", QUERIES, hub.router.store.capability],
+            "name": "hung", "operations": [], "capabilities": [CLUSTER_CAPABILITY, hub.router.store.capability],
             "gossip": {"addrs": hung.endpoint.addrs()},
             "invite": invite_ticket(hub, "realm").secret,
         })  # fmt: skip

@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from broker import Will, connect
 from broker.protocol.ticket import Ticket
+from broker.protocol.wire import CLUSTER_CAPABILITY
 from tests.hub.cluster.rig import echo, invite_ticket, knows, only
 from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, a_hub, a_peer, serving
@@ -16,7 +17,8 @@ async def joining(hub):
     async with a_peer(only(hub), hello=False) as peer:
         address = Ticket(peer.endpoint.node_id, tuple(peer.endpoint.addrs())).place()
         invite = invite_ticket(hub, "realm").secret
-        peer.send("hub.register", {"operations": [], "capabilities": ["realm/1"], "join": address, "invite": invite})
+        capabilities = [CLUSTER_CAPABILITY, hub.router.store.capability]
+        peer.send("hub.register", {"operations": [], "capabilities": capabilities, "join": address, "invite": invite})
         assert "secret" in await peer.receive("hub.realm")
         yield peer
 

@@ -1,4 +1,4 @@
-"""Spokes and hubs refuse a hub from before `OLDEST_HUB`, and nothing else."""
+"""Spokes refuse a hub from before `OLDEST_HUB`, and hubs refuse one that has other messages between hubs."""
 
 from contextlib import closing
 
@@ -6,6 +6,7 @@ import pytest
 
 from broker import connect
 from broker.errors import Refused
+from broker.hub.cluster.links import OTHER_RELEASE
 from broker.hub.spokes import registrations
 from broker.protocol.registration import parse
 from broker.protocol.ticket import Ticket
@@ -14,14 +15,7 @@ from tests.hub.cluster.rig import invite_ticket, only
 from tests.redis.in_memory_rig import on_redis
 from tests.rig import TIMEOUT, Peer, a_hub, a_peer, conn_of, until
 
-OLD_HUBS = pytest.mark.parametrize(
-    ("registration", "release"),
-    [
-        ({"capabilities": ["call.all", "realm/1"], "release": "0.6.0"}, "0.6.0"),
-        ({"capabilities": ["call.all", "realm/1"]}, "0.5.0 or earlier"),
-        ({"capabilities": ["call.all"]}, "0.5.0 or earlier"),  # the first hubs announced realm/1 only with gossip
-    ],
-)
+OLD_HUB = {"capabilities": ["call.all", "realm/1"], "release": "0.7.0"}
 
 
 def reason(release):
@@ -57,26 +51,24 @@ async def test_a_spoke_refuses_an_old_hub(monkeypatch, announced, release):
         await until(lambda: not hub.router.sessions)
 
 
-@OLD_HUBS
-async def test_a_hub_refuses_an_old_hub_that_dials_it(registration, release, caplog):
+async def test_a_hub_refuses_an_old_hub_that_dials_it(caplog):
     async with a_hub(**on_redis()) as hub, a_peer(only(hub), hello=False) as old:
-        old.send("hub.register", registration | {"invite": invite_ticket(hub, "realm").secret})
-        assert await old.wait_closed() == (CloseCode.BAD_REGISTRATION, f"the other hub is too old: {reason(release)}")
+        old.send("hub.register", OLD_HUB | {"invite": invite_ticket(hub, "realm").secret})
+        assert await old.wait_closed() == (CloseCode.NOT_ADMITTED, OTHER_RELEASE)
         assert not old.received
-        assert reason(release) in caplog.text
+        assert OTHER_RELEASE in caplog.text
 
 
-@OLD_HUBS
-async def test_a_hub_refuses_an_old_hub_that_it_dials(registration, release, caplog):
+async def test_a_hub_refuses_an_old_hub_that_it_dials(caplog):
     async with a_hub(**on_redis()) as hub:
         with closing(Peer(accept=True)) as old:
             old.endpoint.admit(open=True, allow=[], deny=[])
             hub.router.links.update_members([Ticket(old.endpoint.node_id, tuple(old.endpoint.addrs()))], ())
             await old.receive("hub.register")
-            old.send("hub.register", registration)
+            old.send("hub.register", OLD_HUB)
             code, text = await old.wait_closed()
-        assert (code, text) == (CloseCode.BAD_REGISTRATION, f"the other hub is too old: {reason(release)}")
-        assert reason(release) in caplog.text
+        assert (code, text) == (CloseCode.NOT_ADMITTED, OTHER_RELEASE)
+        assert OTHER_RELEASE in caplog.text
         assert not hub.router.sessions.hubs()
 
 
@@ -86,7 +78,7 @@ async def test_an_old_spoke_is_served():
         await spoke.receive("hub.register")
 
 
-@pytest.mark.parametrize("code", ["no_gossip", "no_swarm"])
+@pytest.mark.parametrize("code", ["no_gossip", "inherited"])
 async def test_a_gap_whose_code_the_spoke_does_not_know_gives_the_verdict_unknown(code):
     """A hub of 0.7.0 can send these."""
     async with a_hub() as hub, connect(hub.ticket, name="reader") as spoke, spoke.subscribe("a") as events:

@@ -39,7 +39,7 @@ async def test_so_do_those_of_a_hub_that_has_never_allowed_it(tmp_path, carrier)
     ):
         assert await events.settle(TIMEOUT) == "complete"
         await publisher.publish("t", 1, confirm=True, carrier=carrier)
-        await until(lambda: (state := two.router.topics.by_name.get("t")) and state.awaited())
+        await until(lambda: (state := two.router.topics.by_name.get("t")) and state.announced)
         assert await events.settle(0.2) == "pending"
         assert not events.queued
         reload(two, access=access())

@@ -10,6 +10,8 @@ from typing import Any
 import orjson
 
 from broker.config import HubConfig
+from broker.hub.store.topic_store import OpenedStore
+from broker.hub.store.worker import LoopWorker
 from broker.protocol.codec import encode
 from broker.protocol.gossip.policy import STANDBY_SUBSCRIBERS
 from broker.spoke.runtime import GOSSIP_CAPABILITIES
@@ -34,10 +36,11 @@ class Fleet:
     """A hub whose `MEMBERS` subscribe to the topic "a", with `PUBLISHER` connected. ``tables`` are its
     config tables. Unless the test brings an ``endpoint``, the hub has already measured its uplink."""
 
-    def __init__(self, endpoint: FakeEndpoint | None = None, **tables: Any) -> None:
+    def __init__(self, endpoint: FakeEndpoint | None = None, engine: Any = None, **tables: Any) -> None:
         self.endpoint, self.clock = endpoint or FakeEndpoint(), ManualClock()
         self.endpoint.remote_addr, self.endpoint.rtt = "192.0.2.{}:1", 0.04
-        self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock)
+        store = engine and OpenedStore(engine, LoopWorker(self.clock), engine.load())
+        self.router = router_on(self.endpoint, HubConfig(open=True, http="", **tables), self.clock, store=store)
         if endpoint is None:
             self.router.swarms.uplink.on_full(UPLINK, self.clock.now)
         self.newest: dict[tuple[int, str], int] = {}

@@ -1,30 +1,34 @@
 """A burst goes by the hub's own swarm even if it comes from another hub, or its publisher has left."""
 
+from contextlib import closing
+
 import pytest
 
-from broker.hub.gossip.forwarding import HEAD_DELAYS
+from broker.hub.store.redis import RedisStore
 from broker.protocol.ticket import Ticket
 from broker.protocol.wire import (
     BEGIN,
     CLUSTER_CAPABILITY,
     GOSSIP,
-    LINKED_TOPICS,
     PENDING,
 )
 from tests.hub.gossip.fleet import MEMBERS, PUBLISHER, Fleet, node
 from tests.hub.gossip.rig import EPOCH, event
+from tests.redis.in_memory_rig import MemoryRedis
 
 HUB, REMOTE, MEMBER = 200, node(201), MEMBERS[0]
 
 
-def in_cluster():
-    """Return a fleet whose hub is linked to another, with the connection `HUB`."""
-    fleet = Fleet()
-    fleet.router.cluster.add(Ticket(node(HUB)))
-    fleet.router.links.trust_hubs()
-    fleet.connect(HUB, GOSSIP, CLUSTER_CAPABILITY, LINKED_TOPICS)
-    fleet.send_message(HUB, "hub.history", step="joined")
-    return fleet
+@pytest.fixture
+def fleet():
+    """A fleet whose hub is linked to another, with the connection `HUB`. The topic crosses that link alone."""
+    with MemoryRedis() as redis, closing(RedisStore(redis.url, hub=node(0))) as engine:
+        fleet = Fleet(engine=engine, topics={"retention": {"a": False}})
+        fleet.router.cluster.add(Ticket(node(HUB)))
+        fleet.router.links.trust_hubs()
+        fleet.connect(HUB, GOSSIP, CLUSTER_CAPABILITY, fleet.router.store.capability)
+        fleet.send_message(HUB, "hub.interest", add=[], remove=[])
+        yield fleet
 
 
 def relay(fleet, *seqs, size=1):
@@ -32,40 +36,29 @@ def relay(fleet, *seqs, size=1):
 
 
 @pytest.mark.slow
-def test_a_standby_swarm_carries_another_hubs_burst_and_stands_by_again():
-    fleet = in_cluster()
+def test_a_standby_swarm_carries_another_hubs_burst_and_stands_by_again(fleet):
     fleet.stand_by()
     relay(fleet, *range(1, 101), size=4_000)
     fleet.run_until(lambda: fleet.confirm() or 100 in fleet.gossiped())
     assert len(fleet.streamed(MEMBER)) < 20
     fleet.publish()
     fleet.run_until(lambda: fleet.confirm() or fleet.invitation()["mode"] == "standby")
-    relay(fleet, 102, 101)
+    relay(fleet, 101, 102)
     fleet.publish()
     fleet.run(1.0)
     assert sorted(fleet.streamed(MEMBER)[-3:]) == [3, 101, 102]
     assert fleet.streamed(HUB) == [1, 2, 3]
-    assert not fleet.received(HUB, "topic.swarm", "topic.repair")
+    assert not fleet.received(HUB, "topic.swarm", "hub.resend")
 
 
-def test_another_hubs_first_event_waits_for_a_swarm_and_is_not_requested_meanwhile():
-    fleet = in_cluster()
+def test_another_hubs_first_event_waits_for_a_swarm_and_is_not_requested_meanwhile(fleet):
     relay(fleet, 1, size=900_000)
-    fleet.send_message(HUB, "topic.head", topic="a", author=REMOTE, epoch=EPOCH, seq=1)
+    fleet.send_message(HUB, "hub.heads", topic="a", at=[[REMOTE, EPOCH, 1]])
     fleet.run(1.5)
     fleet.join()
     fleet.run_until(fleet.gossiped)
     assert not fleet.streamed(MEMBER)
-    assert not fleet.received(HUB, "topic.repair")
-
-
-def test_steady_events_do_not_postpone_the_head():
-    fleet = in_cluster()
-    fleet.pin()
-    for _ in range(4):
-        fleet.publish()
-        fleet.run(HEAD_DELAYS[0] / 2)
-    assert fleet.received(HUB, "topic.head")
+    assert not fleet.received(HUB, "hub.resend")
 
 
 def after_exit():
@@ -111,8 +104,8 @@ def test_a_stopping_hub_accepts_the_burst_of_a_publisher_that_has_closed():
     assert len(fleet.router.topics.by_name["a"].ring) == 1
 
 
-def test_another_hubs_publishers_keep_their_order_in_the_throttle():
-    fleet, later = in_cluster(), node(202)
+def test_another_hubs_publishers_keep_their_order_in_the_throttle(fleet):
+    later = node(202)
     relay(fleet, *range(1, 21), size=100_000)
     fleet.send(HUB, [event(later, 1)])
     fleet.join()

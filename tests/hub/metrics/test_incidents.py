@@ -190,13 +190,3 @@ async def test_traffic_of_closed_websockets_stays_counted():
             > least
         )
         assert after[f"{query} transport=iroh"] == 0
-
-
-@pytest.mark.slow
-async def test_a_repair_for_another_hub_is_no_delivery(tmp_path):
-    async with a_hub(http=HTTP, data=tmp_path / "one") as one, connect(one.ticket) as spoke:
-        await publish(spoke, range(10), "news")
-        async with a_hub(http=HTTP, data=tmp_path / "two", join=cluster_invite(one)) as two:
-            await publish(spoke, [10], "news")
-            await shows([two], {"events_published_total": 11})
-            await shows([one, two], {"events_originated_total": 11, "events_delivered_total": 0})

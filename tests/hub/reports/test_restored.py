@@ -6,7 +6,6 @@ import time
 import pytest
 
 from broker.admin import mark_restored
-from tests.hub.cluster.rig import cluster_invite
 from tests.hub.reports.rig import ADMINS, accept_loss, delivered
 from tests.rig import a_hub
 
@@ -33,10 +32,3 @@ async def test_receipts_are_partial_for_max_offline_or_until_the_loss_is_accepte
         assert (await delivered(hub)).complete
     async with a_hub(data=backup) as hub:
         assert (await delivered(hub)).complete
-
-
-async def test_receipts_are_partial_at_the_other_hubs_of_a_cluster(backup):
-    async with a_hub(data=backup, **ADMINS) as hub, a_hub(join=cluster_invite(hub)) as other:
-        assert (await delivered(other)).partial == "restored"
-        await accept_loss(hub)
-        assert (await delivered(other)).complete

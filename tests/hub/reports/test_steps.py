@@ -23,7 +23,6 @@ from tests.hub.reports.steps_rig import boot
 from tests.redis.in_memory_rig import on_redis
 from tests.rig import FAST, TIMEOUT, a_hub, a_peer, cut, until
 from tests.spoke.files.rig import (
-    ADMIN,
     ADMINS,
     KEY,
     TOPIC,
@@ -253,23 +252,6 @@ async def test_the_error_of_a_download_that_a_purge_has_ended_is_whole(tmp_path)
             await Admin(rig.admin).purge(TOPIC)
             receipt = await reaches(rig.admin, "unavailable", "device", lambda one: "whole file" in one.error)
         assert receipt.error.endswith("is unchanged; send the file again")
-
-
-@pytest.mark.slow
-async def test_in_a_cluster_a_file_is_unavailable_if_the_last_hub_of_the_device_lacks_it(tmp_path):
-    async with (
-        administered(tmp_path) as rig,
-        a_hub(join=cluster_invite(rig.hub), data=tmp_path / "far", **ADMINS) as far,
-    ):
-        for seed, (hub, step) in enumerate([(far, "unavailable"), (rig.hub, "waiting")]):
-            await rig.send(content(seed))
-            await boot(hub, rig.path, rig.admin, succeeds=True)
-            sent = await rig.send(content(seed + 2))
-            async with connect(far.ticket, secret=ADMIN) as admin:
-                while (await admin.receive_file(TOPIC, tmp_path / "copy")).sha256 != sent.sha256:
-                    pass
-                await Admin(admin).purge(TOPIC)
-            await reaches(rig.sender, step)
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ from broker.hub.store.sqlite import SqliteStore
 from broker.protocol.codec import encode
 from broker.protocol.topics import sequence_table
 from broker.protocol.wire import CloseCode
-from tests.hub.store.contract import EPOCH
 from tests.hub.store.rig import publish_all, read, store_set_aside
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, not_reading, spokes, take, until
 
@@ -272,28 +271,18 @@ async def test_settle_waits_for_the_events_after_a_loss(tmp_path):
             assert [row["stored"] for row in await late.call("hub.topics") if row["topic"] == "t"] == [99]
 
 
-@pytest.mark.parametrize("filled", [False, True])
-async def test_early_events_are_acknowledged_once_they_would_survive_a_kill(tmp_path, filled):
-    data = tmp_path / "data"
-    async with a_hub(data=data, topics={"carrier": "gossip"}) as hub, a_peer(hub.ticket) as peer:
-        key = peer.endpoint.node_id, EPOCH
-        frames = {seq: encode("t", seq, {"author": key[0], "epoch": EPOCH, "seq": seq}) for seq in range(1, 5)}
-        peer.send_frames(frames[1])
-        await peer.receive("topic.ack", seq=1)
-        swarm, store = hub.router.swarms.by_topic["t"], hub.router.store
-        swarm.on_gossip(*key, 3, [frames[3], frames[4]])
-        swarm.ack_past_gap(key, 2, 2)
-        await peer.receive("topic.ack", seq=4)
-        if filled:
-            peer.send_frames(frames[2])
-            await until(lambda: store.topics["t"].stored == 4)
-            assert not store.records("early")
-        shutil.copytree(data, tmp_path / "killed")
+async def test_the_early_events_of_a_former_member_of_a_cluster_are_appended(tmp_path):
+    async with a_hub(data=tmp_path) as hub:
+        sequence = await publish_all(hub, "t", [1])
+        topic, author, epoch = sequence["topic"], sequence["author"], sequence["epoch"]
+        for seq in 3, 4:  # as 0.7.0 stored them
+            frame = encode(topic, seq, {"author": author, "epoch": epoch, "seq": seq}).decode()
+            record = [topic, author, epoch, seq, frame, hub.router.store.now()]
+            hub.router.store.put("early", f"{topic} {author} {epoch} {seq}", record)
     for _ in range(2):
-        async with a_hub(data=tmp_path / "killed") as hub:
-            sequence = {"topic": "t", "author": key[0], "epoch": EPOCH}
-            assert await repair(hub, sequence, 1, 4) == [1, 2 if filled else (2, 2, None), 3, 4]
-            assert hub.router.store.topics["t"].stored == 3 + filled
+        async with a_hub(data=tmp_path) as hub:
+            assert await repair(hub, sequence, 1, 4) == [1, (2, 2, None), 3, 4]
+            assert hub.router.store.topics["t"].stored == 3
 
 
 async def test_sync_is_answered_behind_a_repair_that_the_store_serves(tmp_path):

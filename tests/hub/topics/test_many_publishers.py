@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from broker import SpokeOptions, connect
-from broker.hub.ordering.ingress import OrderedIngress
+from broker.hub.gossip.ordering import OrderedIngress
 from broker.protocol.topics import sequence_table
 from tests.groups.rig import store_command
 from tests.redis.servers import DURABLE, RedisServer

@@ -23,6 +23,7 @@ from tests.hub.reports.rig import slow_line
 from tests.monitoring.alerts import replay
 from tests.monitoring.alerts.rig import INTERVAL, RECORDING
 from tests.ports import free_port
+from tests.redis.rig import server  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(1_500)]
 
@@ -36,7 +37,8 @@ LINE_RATE = 4_000
 class Installation:
     """The processes, the notifications that Alertmanager has sent, and a recording of the hubs' metrics."""
 
-    def __init__(self, folder, stack):
+    def __init__(self, folder, stack, redis_url):
+        self.redis_url = redis_url
         self.folder, self.stack, self.running, self.tickets = folder, stack, {}, {}
         self.ports = {name: free_port() for name in ("a", "b", "line", "prometheus", "alertmanager")}
         self.address = {name: f"127.0.0.1:{port}" for name, port in self.ports.items()}
@@ -50,6 +52,7 @@ class Installation:
         await asyncio.to_thread(self.running[name].end, number)
 
     async def start_hub(self, name, *flags, **env):
+        env["BROKER_STORE_ENGINE"] = self.redis_url
         hub = self.run(name, "hub", "--open", "--json", "--data", name, "--http", self.address[name], *flags, **env)
         self.tickets[name] = (await asyncio.to_thread(hub.row))["ticket"]
 
@@ -141,9 +144,9 @@ async def becomes(read, wanted):
     assert read() == wanted
 
 
-async def test_each_of_two_outages_pages_once_and_nothing_else_does(tmp_path):
+async def test_each_of_two_outages_pages_once_and_nothing_else_does(tmp_path, server):  # noqa: F811
     async with AsyncExitStack() as stack:
-        await (fleet := Installation(tmp_path, stack)).start()
+        await (fleet := Installation(tmp_path, stack, server.url)).start()
         sender = await stack.enter_async_context(connect(fleet.tickets["a"]))
         publish = partial(sender.publish, confirm=True)
         await publish("fleet.config", 1)

@@ -5,7 +5,6 @@ import itertools
 import logging
 import shutil
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 from random import Random
 from unittest.mock import AsyncMock
 
@@ -261,17 +260,15 @@ async def test_the_hub_is_asked_again_after_the_path_was_replaced(tmp_path, monk
         assert window.flashed == [GOOD]
 
 
-@pytest.mark.parametrize("doubt", ["older", "behind"])
-async def test_a_hub_that_may_lack_the_rollback_releases_nothing(tmp_path, monkeypatch, caplog, doubt):
+async def test_a_hub_that_may_lack_the_rollback_releases_nothing(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "broker.spoke")
     async with administered(tmp_path) as rig, postponed(rig, limit_rate="10kB") as window:
         stale = FileList.read(await rig.sender.call("hub.files", {"topic": TOPIC}))
-        if doubt == "older":
-            await rig.send(content(4))
-            await reaches(rig.admin, "downloading", "device")
-        monkeypatch.setattr(fetcher, "list_files", AsyncMock(return_value=replace(stale, is_behind=doubt == "behind")))
+        await rig.send(content(4))
+        await reaches(rig.admin, "downloading", "device")
+        monkeypatch.setattr(fetcher, "list_files", AsyncMock(return_value=stale))
         cut(rig.hub, "device")
-        await until(lambda: {"older": "has only an older one", "behind": "is catching up"}[doubt] in caplog.text)
+        await until(lambda: "has only an older one" in caplog.text)
         window.is_open = True
         asked = fetcher.list_files.await_count
         await until(lambda: "device" in {one.name for one in rig.hub.router.sessions.values()})

@@ -9,8 +9,8 @@ import websockets
 from broker import HubConfig
 from broker import _gossip_ext as ext
 from broker.http_server.server import serve_http
+from broker.hub.http.web import Web
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.web import Web
 from broker.runtime.clock import SystemClock
 from broker.transport.base import ConnectionLimits
 from broker.transport.websocket.client import WebSocketClient

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from broker.hub.ordering.repairs import (
-    DENIALS_UNTIL_LOST,
+from broker.hub.gossip.repairs import (
     MAX_REFILL_ATTEMPTS,
     MAX_REFILL_EVENTS,
     MAX_REFILL_PEERS,
@@ -43,19 +41,15 @@ def test_a_gap_is_requested_from_the_publisher_else_from_members_in_turn() -> No
     assert not holes.was_requested(OTHER)
 
 
-def members(count: int) -> Callable[[set[int]], bool]:
-    return lambda peers: len(peers) >= min(DENIALS_UNTIL_LOST, count)
-
-
 def test_a_range_is_lost_once_three_members_or_all_lack_it() -> None:
     holes, _ = asked()
-    assert holes.on_denial(KEY, 1, 1, 10, members(5)) is None
-    assert holes.on_denial(KEY, 1, 1, 10, members(5)) is None, "one member is one"
-    assert holes.on_denial(KEY, 2, 3, 12, members(5)) is None
-    assert holes.on_denial(KEY, 3, 1, 20, members(5)) == (3, 10), "what all of them lack"
-    assert holes.on_denial(KEY, 1, 1, 10, members(1)) == (1, 10)
-    assert holes.on_denial(KEY, 1, 1, 5, members(2)) is None
-    assert holes.on_denial(KEY, 2, 6, 9, members(2)) is None, "they do not speak of the same"
+    assert holes.on_denial(KEY, 1, 1, 10, 3) is None
+    assert holes.on_denial(KEY, 1, 1, 10, 3) is None, "one member is one"
+    assert holes.on_denial(KEY, 2, 3, 12, 3) is None
+    assert holes.on_denial(KEY, 3, 1, 20, 3) == (3, 10), "what all of them lack"
+    assert holes.on_denial(KEY, 1, 1, 10, 1) == (1, 10)
+    assert holes.on_denial(KEY, 1, 1, 5, 2) is None
+    assert holes.on_denial(KEY, 2, 6, 9, 2) is None, "they do not speak of the same"
 
 
 def test_reported_events_are_requested_in_pieces_and_eventually_abandoned() -> None:

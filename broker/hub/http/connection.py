@@ -17,7 +17,7 @@ from typing import Any, Final
 import orjson
 
 from broker.errors import BrokerError, EventTooLarge, HubAway, call_error
-from broker.hub.http_shares import Shares
+from broker.hub.http.shares import Shares
 from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.codec import encode
 from broker.protocol.topics.patterns import check_topic

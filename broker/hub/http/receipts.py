@@ -20,8 +20,8 @@ from aiohttp import web
 from broker.errors import HubAway
 from broker.http_server.server import beyond_limit
 from broker.hub.calls.listings import MAX_PAGE_ROWS
-from broker.hub.http_connection import HttpConnection
-from broker.hub.http_shares import Shares
+from broker.hub.http.connection import HttpConnection
+from broker.hub.http.shares import Shares
 from broker.hub.metrics.metrics import HubMetrics
 from broker.protocol.reports.message import RECEIPTS
 from broker.receipts import FIRST_POLL, QUERY_TIMEOUT, SLOWEST_POLL, Receipts, poll_receipts, receipt_to_json

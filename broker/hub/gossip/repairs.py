@@ -91,44 +91,29 @@ class RepairRequests:
         self._denied: dict[Key, tuple[int, int, set[int]]] = {}
         self._refills: dict[Key, _Refill] = {}
 
-    def request(
-        self,
-        key: Key,
-        first: int,
-        last: int,
-        publisher: int | None,
-        members: Sequence[int],
-        hubs: Sequence[int] = (),
-    ) -> bool:
-        """Request the missing events ``first`` to ``last`` from their publisher, or else from other hubs and gossip
-        swarm members in turn.
+    def request(self, key: Key, first: int, last: int, publisher: int | None, members: Sequence[int]) -> bool:
+        """Request the missing events ``first`` to ``last`` from their publisher, or else from the members in turn.
 
         Returns:
             False if there is nobody to ask.
         """
-        if publisher is not None and publisher not in self._denied.get(key, (0, 0, ()))[2]:
+        if publisher is not None:
             self._send_request(publisher, key, first, last)
             return True
-        if not members and not hubs:
+        if not members:
             return False
         turn = self._turns.get(key, 0)
         self._evict_if_full(self._turns)[key] = turn + 1
-        if hubs:  # their rings are the most likely to have it
-            self._send_request(hubs[turn % len(hubs)], key, first, last)
-        if members and (turn % 2 or not hubs):
-            self._send_request(members[turn % len(members)], key, first, last)
+        self._send_request(members[turn % len(members)], key, first, last)
         return True
 
     def was_requested(self, key: Key) -> bool:
         return key in self._requested
 
-    def on_denial(
-        self, key: Key, peer: int, first: int, last: int, enough: Callable[[set[int]], bool]
-    ) -> tuple[int, int] | None:
+    def on_denial(self, key: Key, peer: int, first: int, last: int, needed: int) -> tuple[int, int] | None:
         """Record that a peer does not have the missing events ``first`` to ``last`` that the hub asked it for.
 
-        ``enough`` is given all peers that have replied so, and decides whether to give up. If it does, return the range
-        of sequence numbers that now counts as lost, otherwise None.
+        Once ``needed`` peers have replied so, return the range that now counts as lost, otherwise None.
         """
         a, b, peers = self._denied.get(key, (first, last, set()))
         a = max(a, first)
@@ -138,7 +123,7 @@ class RepairRequests:
             b = last
             peers = set()
         peers.add(peer)
-        if enough(peers):
+        if len(peers) >= needed:
             self._denied.pop(key, None)
             return a, b
         self._evict_if_full(self._denied)[key] = (a, b, peers)

@@ -1,6 +1,6 @@
 """``POST /publish/TOPIC`` and ``POST /call/OPERATION``: checks each request, and turns its outcome into a response.
 
-http_connection.py passes the event or call to the router, and http_receipts.py waits for receipts.
+connection.py passes the event or call to the router, and receipts.py waits for receipts.
 docs/programs/http.md is the manual.
 """
 
@@ -23,11 +23,11 @@ from broker.http_server.server import is_crowded, keeping_open
 from broker.hub.access.admission import Admission
 from broker.hub.access.gate import REASONS
 from broker.hub.access.limits import NodeLimits
-from broker.hub.http_connection import HttpConnection, LimitReached
-from broker.hub.http_receipts import ReceiptWaits
-from broker.hub.http_shares import Shares
+from broker.hub.http.connection import HttpConnection, LimitReached
+from broker.hub.http.receipts import ReceiptWaits
+from broker.hub.http.shares import Shares
+from broker.hub.http.web import Refusal, Web
 from broker.hub.metrics.metrics import HubMetrics
-from broker.hub.web import Refusal, Web
 from broker.protocol.access.login import secret_of
 from broker.protocol.text import NotUtf8
 from broker.protocol.topics.retention import MAX_KEY_CHARS, MAX_TTL

@@ -1,0 +1,1 @@
+"""The hub's HTTP port (web.py), and the publishing and calling by HTTP that it serves (api.py)."""
