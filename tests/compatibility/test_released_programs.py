@@ -18,13 +18,18 @@ from tests.releases import LAST, ROOT, extract
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(300)]
 
 FULL_BY_DEFAULT = 'set `access.default = ["full"]`', "```bash\n", "```bash\nexport BROKER_ACCESS_DEFAULT=full\n"
-CHANGED = {
-    "docs/operate/cluster.md": FULL_BY_DEFAULT,
-    "docs/operate/hub.md": FULL_BY_DEFAULT,
-    "docs/operate/security.md": FULL_BY_DEFAULT,
-    "docs/programs/http.md": FULL_BY_DEFAULT,
-    "docs/programs/testing.md": ('Add `consume = ["GROUP"]`', '"worker": {', '"worker": {"consume": ["billing"], '),
-}
+FIRST_HUB = "broker hub --open --http off --data first"
+REDIS = """redis-server --port 0 --unixsocket 2.sock --appendonly yes --appendfsync always --appenddirname 2 >2.log &
+export BROKER_STORE_ENGINE=unix://$PWD/2.sock
+"""
+CHANGED = [
+    ("docs/operate/cluster.md", *FULL_BY_DEFAULT),
+    ("docs/operate/cluster.md", "`--join` needs the same Redis", FIRST_HUB, REDIS + FIRST_HUB),
+    ("docs/operate/hub.md", *FULL_BY_DEFAULT),
+    ("docs/operate/security.md", *FULL_BY_DEFAULT),
+    ("docs/programs/http.md", *FULL_BY_DEFAULT),
+    ("docs/programs/testing.md", 'Add `consume = ["GROUP"]`', '"worker": {', '"worker": {"consume": ["billing"], '),
+]
 """The pages that an upgrade step changes. Each has words of that step in the changelog, and the step as a text to
 replace and its replacement."""
 
@@ -119,8 +124,8 @@ def test_page(name, release, tmp_path, monkeypatch):
     (folder / ".venv").symlink_to(sys.prefix)  # the tutorial starts in a checkout, and moves to a temporary directory
     monkeypatch.setenv("TMPDIR", str(folder))
     text = "".join((release / page).read_text() for page in (PREVIOUS_PAGES.get(name), name) if page)
-    if name in CHANGED:
-        text = text.replace(*CHANGED[name][1:], 1)
+    for page, _, old, new in CHANGED:
+        text = text.replace(old, new, 1) if page == name else text
     run(name, text, folder, makefile=(release / "Makefile").read_text())
 
 
@@ -138,7 +143,7 @@ def test_no_example_is_left_out(release):
 
 def test_each_exception_has_its_upgrade_step(release):
     changes = changes_since(release, ROOT)
-    for name, (step, *_) in CHANGED.items():
+    for name, step, *_ in CHANGED:
         assert (release / name).exists(), "the exceptions of an earlier release must go"
         assert step, name
         assert step in changes, name

@@ -13,7 +13,8 @@ from broker import HubConfig, connect, keys
 from broker import _gossip_ext as ext
 from broker.errors import CallError
 from broker.http_server import server as http
-from broker.hub import http_api, http_connection
+from broker.hub.http import api as http_api
+from broker.hub.http import connection as http_connection
 from broker.hub.hub import Hub
 from tests.cli.processes import Running
 from tests.hub.cluster.rig import invite_ticket
