@@ -91,10 +91,10 @@ def test_a_redis_cluster_with_one_shard_is_named_as_unsupported(opened, tmp_path
 
 
 def test_a_newer_format_is_refused_and_left_alone(opened, server):
-    server.client.hset(f"{PREFIX}:head", "format", 4)
+    server.client.hset(f"{PREFIX}:head", "format", 5)
     with pytest.raises(StoreError, match="newer format"):
         opened().load()
-    assert (server.client.keys(), server.client.hgetall(f"{PREFIX}:head")) == ([b"broker:log:head"], {b"format": b"4"})
+    assert (server.client.keys(), server.client.hgetall(f"{PREFIX}:head")) == ([b"broker:log:head"], {b"format": b"5"})
 
 
 def test_a_killed_server_keeps_all_confirmed_writes(store, server):
