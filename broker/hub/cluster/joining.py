@@ -34,6 +34,8 @@ DIAL_TIMEOUT: Final = 10.0
 FILE_POLL_INTERVAL: Final = 1.0
 """Seconds between checks of the ticket file of ``--join @FILE``."""
 UPGRADE_PAGE: Final = "docs/operate/upgrading.md#a-cluster-without-redis"
+EARLIER_REFUSAL: Final = "a joining hub needs an invite"
+"""How a hub up to 0.7.0 refuses a later one, which it takes for a spoke, however good its invite is."""
 ADVICE: Final = {
     NEEDS_REDIS: "stop that hub, run `broker store DIR --move-to REDIS_URL` for it, and start both hubs on that Redis; "
     "see docs/operate/growing.md",
@@ -133,8 +135,6 @@ class _JoinHandler:
             try:
                 message = decode(frame)
                 detail = message.detail
-                if conn == self._conn and message.type == "hub.register":  # it has taken this hub for a spoke
-                    self._refuse(OTHER_RELEASE, CloseCode.NOT_ADMITTED)
                 if conn != self._conn or message.type != "hub.realm" or not isinstance(detail, dict):
                     continue
                 if (whole := self._chunks.add(detail)) is not None and "secret" in whole and not self.answer.done():
@@ -146,14 +146,12 @@ class _JoinHandler:
     def closed(self, conn: int, code: int | None, reason: str, remote: bool) -> None:
         if conn == self._conn:
             self._conn = None
-            self._refuse(reason, code or 0)
-
-    def _refuse(self, reason: str, code: int) -> None:
-        message = f"the cluster's hub refused this one: {reason}"
-        if "--scopes realm" not in reason:  # otherwise the other hub has given the advice already
-            default = "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
-            message += f"\n{ADVICE.get(reason, default)}"
-        self._fail(Refused(message, close_code=code, reason=reason))
+            reason = OTHER_RELEASE if reason.startswith(EARLIER_REFUSAL) else reason
+            message = f"the cluster's hub refused this one: {reason}"
+            if "--scopes realm" not in reason:  # otherwise the other hub has given the advice already
+                default = "it needs an invite made with `broker invite TICKET --scopes realm` by an administrator"
+                message += f"\n{ADVICE.get(reason, default)}"
+            self._fail(Refused(message, close_code=code or 0, reason=reason))
 
     def drained(self, conn: int) -> None: ...
 
