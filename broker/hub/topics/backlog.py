@@ -520,18 +520,16 @@ class Backlog(LaggingSubscribers):
                 rows_before[index] = store.rows_at({topic.name: index - 1}, None)[topic.name]
             return runs
 
-        def predecessor(run: StoredRun) -> Origin | None:
+        def notice(run: StoredRun) -> bytes:
             row = rows_before.get(run.start)
-            # A subscriber would take a sequence that the hub has forgotten for one that it has missed.
-            if row is None or row.end != run.start or not state.ring.sequences.get(row.publisher, row.epoch):
-                return None
-            return Origin(row.publisher, row.epoch, row.last)
+            previous = Origin(row.publisher, row.epoch, row.last) if row and row.end == run.start else None
+            return state.repaired_frame(publisher, epoch, run.first, run.last, previous)
 
         def send(record: RingSequence, start: int, runs: list[StoredRun], before: list[bytes]) -> None:
             self.omissions.name_all(state, [peer])
             until = min(last, runs[-1].last) if runs else last
             self._store.report_damaged(runs)
-            frames, events, lost = frames_for_range(self._store, topic, record, start, until, runs, predecessor)
+            frames, events, lost = frames_for_range(self._store, topic, record, start, until, runs, notice)
             self.send_in_order(peer, [*before, *frames], {state: events})
             self.count_lost(state, peer, lost)
             if until < gap.last:

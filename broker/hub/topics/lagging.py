@@ -21,7 +21,7 @@ from broker.hub.topics.fan_out import FanOut
 from broker.hub.topics.omissions import Omissions
 from broker.hub.topics.registry import TopicRegistry
 from broker.hub.topics.state import RangeResult, ReadBatch, TopicState, begin_frame, head_frames, lost_frame
-from broker.protocol.messages import FollowsMessage, PendingMessage, RepairedMessage, SyncMessage
+from broker.protocol.messages import FollowsMessage, PendingMessage, SyncMessage
 from broker.protocol.topics.cursor import ReadResult, RingSequence
 from broker.protocol.topics.patterns import SubscriptionTable
 from broker.protocol.topics.positions import SequenceStart
@@ -769,7 +769,7 @@ def _with_predecessors(state: TopicState, publisher: str, epoch: str, first: int
     rest = iter(frames)
     for begin, end, previous in state.ring.runs_of(sequence, first, len(frames)):
         marked += (
-            RepairedMessage(state.topic, publisher, epoch, begin, end, previous).frame(),
+            state.repaired_frame(publisher, epoch, begin, end, previous),
             *islice(rest, end + 1 - begin),
         )
     return marked

@@ -16,9 +16,9 @@ from broker.hub.metrics.metrics import TopicCounters
 from broker.hub.store.stored_topic import REPLACED, StoredTopic
 from broker.protocol.codec import encode
 from broker.protocol.files import Searched
-from broker.protocol.messages import HeadMessage, LostMessage
+from broker.protocol.messages import HeadMessage, LostMessage, RepairedMessage
 from broker.protocol.topics.cursor import RingSequence
-from broker.protocol.topics.positions import RingSince, SequenceStart
+from broker.protocol.topics.positions import Origin, RingSince, SequenceStart
 from broker.protocol.topics.ring import MAX_LAGGING, Ring
 from broker.transport import FanOutSet
 
@@ -393,6 +393,11 @@ class TopicState:
             begins, newest = rows[key][2:] if key in rows else (_first_seq(since), 0)
             rows[key] = SequenceStart(*key, begins, max(known, newest))
         return list(rows.values())
+
+    def repaired_frame(self, publisher: str, epoch: str, first: int, last: int, previous: Origin | None) -> bytes:
+        """Encode the ``topic.repaired`` that precedes some events, and names the topic's event before them."""
+        is_forgotten = previous is not None and not self.ring.sequences.get(previous.publisher, previous.epoch)
+        return RepairedMessage(self.topic, publisher, epoch, first, last, previous, forgotten=is_forgotten).frame()
 
     def is_held(self, key: tuple[str, str], seq: int) -> bool:
         """Return whether an event waits in the ingress throttle."""

@@ -20,9 +20,7 @@ from broker.hub.store.topic_store import TopicStore
 from broker.hub.topics.lagging import LaggingSubscribers, Span
 from broker.hub.topics.state import TopicState, lost_frame
 from broker.protocol.codec import encode
-from broker.protocol.messages import RepairedMessage
 from broker.protocol.topics.cursor import Cursor, RingSequence
-from broker.protocol.topics.positions import Origin
 
 __all__ = ["Members", "StoredFrames", "frames_for_range"]
 
@@ -110,10 +108,10 @@ def frames_for_range(
     first: int,
     last: int,
     runs: list[StoredRun],
-    predecessor: Callable[[StoredRun], Origin | None],
+    notice: Callable[[StoredRun], bytes],
 ) -> tuple[list[bytes], int, list[Span]]:
-    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events with their
-    predecessors, and ``topic.lost`` for the rest. Return the frames, how many of them are events, and what is lost."""
+    """Build the reply to a request for a publisher's events ``first`` to ``last``: the stored events after their
+    ``notice``, and ``topic.lost`` for the rest. Return the frames, how many of them are events, and what is lost."""
     frames = list[bytes]()
     lost = list[Span]()
     events = 0
@@ -135,8 +133,7 @@ def frames_for_range(
                 if reason:
                     lose(part.last, reason)
                 else:
-                    span = topic.name, part.publisher, part.epoch, part.first, part.last
-                    frames += (RepairedMessage(*span, predecessor(part)).frame(), *part.frames)
+                    frames += (notice(part), *part.frames)
                     events += part.events
                     first = part.last + 1
     lose(last, "")

@@ -589,7 +589,7 @@ class Ring:
         )
         for _, run in groupby(enumerate(events), lambda one: (one[1][0] - one[0], one[1][1] - one[0])):
             (_, (index, seq)), *rest = run
-            yield seq, seq + len(rest), self.origin_before(index)
+            yield seq, seq + len(rest), self.origin_before(index) or self.sequences.forgotten_at(index - 1)
 
     def sequences_from(self, index: int) -> Iterable[RingSequence]:
         """Return the sequences that have an event at the log position ``index`` or later, in the table's order."""

@@ -20,7 +20,7 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from broker.protocol.topics.cursor import RingSequence
-from broker.protocol.topics.positions import RingSince, received_up_to
+from broker.protocol.topics.positions import Origin, RingSince, received_up_to
 
 __all__ = ["MAX_CURRENT_SEQUENCES", "MAX_IDLE_SEQUENCES", "Return", "SequenceTable", "SequenceTableLimits"]
 
@@ -90,6 +90,7 @@ class SequenceTable:
         "_buffered",
         "_idle",
         "_inactive",
+        "_newest_evicted",
         "_newest_inactive",
         "_newest_inactive_index",
         "active",
@@ -121,6 +122,7 @@ class SequenceTable:
         announced to every subscriber, oldest first."""
         self.late_starts: list[RingSequence] = []
         self.evicted: list[RingSequence] = []
+        self._newest_evicted: RingSequence | None = None
         self.newest_evicted_index = -1
         self.evicted_count = 0
 
@@ -224,7 +226,14 @@ class SequenceTable:
         self.evicted.append(evicted := self.current.pop(key, None) or self._idle.pop(key))
         if self.active.pop(key, None) is None:
             self._remove_inactive(evicted)
-        self.newest_evicted_index = max(self.newest_evicted_index, evicted.last_evicted_index)
+        if evicted.last_evicted_index >= self.newest_evicted_index:
+            self.newest_evicted_index = evicted.last_evicted_index
+            self._newest_evicted = evicted
+
+    def forgotten_at(self, index: int) -> Origin | None:
+        """Return the event at a topic index, if it is the newest of all whose sequence is forgotten."""
+        one = self._newest_evicted
+        return Origin(one.publisher, one.epoch, one.newest) if one and one.last_evicted_index == index >= 0 else None
 
     def all(self) -> list[RingSequence]:
         """Return what the hub remembers about each publisher of the topic, such as its newest sequence number.

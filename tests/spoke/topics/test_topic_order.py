@@ -76,6 +76,25 @@ async def test_an_event_that_the_hub_gossips_waits_for_another_publishers_lost_o
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("lacking", "forgotten"), [((2, 3, 4), (0, 1)), ((3, 4), (1,))], ids=["all in the store", "the newest in the ring"]
+)
+async def test_a_repair_waits_for_the_events_of_sequences_that_the_hub_has_forgotten(lacking, forgotten, tmp_path):
+    async with fleet("hub", data=tmp_path) as (hub, device, reader, publish):
+        state = hub.router.topics.by_name[TOPIC]
+        with missing_gossip(device) as missed:
+            await publish(*lacking)
+            await until(lambda: len(missed) >= len(lacking))
+            state.ring.leave_to_store(state.ring.stored if 0 in forgotten else state.ring.stored - 1)
+            for publisher, epoch, _ in list(state.ring.heads()):
+                if publisher in [publish.workers[number].node_id for number in forgotten]:
+                    state.ring.sequences.evict((publisher, epoch))
+            hub.router.lagging.announce_forgotten_sequences(state)
+            hub.router.lagging.send_heads(state, *hub.router.sessions.by_node[device.node_id])
+            assert await versions(reader, 1 + len(lacking)) == [1, *lacking]
+
+
+@pytest.mark.slow
 async def test_gossip_that_arrives_in_reverse_is_put_in_order_without_the_hub_and_without_marks():
     async with fleet("hub") as (hub, device, reader, publish), device.subscribe(TOPIC) as plain:
         await plain.settle(TIMEOUT)
