@@ -2,21 +2,18 @@
 
 import asyncio
 import shutil
-import signal
 from contextlib import AsyncExitStack
-from dataclasses import replace
 
 import pytest
 
-from broker import connect, keys
 from broker.errors import ConfigError, Refused, StoreError
-from broker.protocol.ticket import Ticket
 from tests import releases
 from tests.cli.processes import broker
+from tests.compatibility.cluster_rig import invite, publish, read, run_old_members, stop
 from tests.faults.hub_process import hub_process
 from tests.hub.cluster.rig import cluster_invite
 from tests.redis.rig import server  # noqa: F401 - a fixture
-from tests.rig import TIMEOUT, a_hub, details, take, until
+from tests.rig import a_hub, until
 
 pytestmark = [pytest.mark.system, pytest.mark.extended, pytest.mark.timeout(releases.BUILD_TIMEOUT)]
 
@@ -26,57 +23,13 @@ def release():
     return releases.environment(releases.LAST)
 
 
-def only(ticket):
-    return replace(Ticket.decode(ticket), others=()).encode()
-
-
-async def invite(ready, data):
-    async with connect(ready["ticket"], secret=keys.load(keys.admin_key_path(data))) as admin:
-        return (await admin.call("hub.invite", {"scopes": ["realm"]}))["ticket"]
-
-
-async def publish(ticket, value):
-    async with connect(only(ticket)) as spoke:
-        await spoke.publish("t", value, confirm=True)
-
-
-async def read(ticket, count, since="start"):
-    """Return the events, the verdict and the positions of a subscription."""
-    async with connect(only(ticket)) as spoke, spoke.subscribe("t", since=since) as events:
-        got = details(await take(events, count))
-        verdict = await events.settle(TIMEOUT)
-        assert not events.queued
-        return got, verdict, events.positions()
-
-
-async def stop(process):
-    process.send_signal(signal.SIGTERM)
-    await process.wait()
-
-
 async def start(**config):
     async with a_hub(**config):
         pass
 
 
-@pytest.fixture
-async def old_members(release, tmp_path):
-    """Run and stop a cluster without Redis, in which only b has the third event. Return what its users have kept."""
-    async with hub_process(tmp_path / "a", env=release) as (a, first):
-        join = await invite(first, tmp_path / "a")
-        async with hub_process(tmp_path / "b", env=release, join=join) as (b, second):
-            await publish(first["ticket"], 1)
-            await read(second["ticket"], 1)
-            await publish(second["ticket"], 2)
-            *_, positions = await read(first["ticket"], 2)
-            await stop(a)
-            await publish(second["ticket"], "only at b")
-            await stop(b)
-    return first, second, join, positions
-
-
-async def test_a_cluster_without_redis_moves_the_store_of_one_member(old_members, server, tmp_path):  # noqa: F811
-    first, second, join, positions = old_members
+async def test_a_cluster_without_redis_moves_the_store_of_one_member(release, server, tmp_path):  # noqa: F811
+    first, second, join, positions = await run_old_members(release, tmp_path)
     a, b, store = tmp_path / "a", tmp_path / "b", {"engine": server.url}
     for config in {"data": a}, {"data": b}, {"data": b, "join": join}:
         with pytest.raises(ConfigError, match="--move-to"):
@@ -90,7 +43,10 @@ async def test_a_cluster_without_redis_moves_the_store_of_one_member(old_members
     for file in b.glob("topics.db*"):
         file.unlink()
 
-    async with a_hub(data=a, store=store) as one, a_hub(data=b, store=store, join=join) as two:
+    async with a_hub(data=a, store=store) as one, AsyncExitStack() as later:
+        loss = one.router.store.last_loss
+        two = await later.enter_async_context(a_hub(data=b, store=store, join=join))
+        assert two.router.store.last_loss == loss > 0, "a member that starts late would undo an acceptance"
         await until(lambda: one.router.sessions.hubs() and two.router.sessions.hubs())
         await publish(second["ticket"], 3)
         for ready in first, second:  # the old tickets still work

@@ -1,10 +1,12 @@
-"""The Compose testbed starts on the volumes of a released Compose file, and from a checkout that others cannot read.
+"""The Compose testbed starts on the volumes of a cluster without Redis, and from a checkout that others cannot read.
 
 These tests use Compose 1.29, and all others the current one.
 """
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -13,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from tests import releases
+from tests.compatibility.cluster_rig import run_old_members
 from tests.testbed.testbed import ROOT, Testbed, built_images, run, until
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1200), pytest.mark.extended]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(releases.BUILD_TIMEOUT), pytest.mark.extended]
 
 
 @pytest.fixture
@@ -28,23 +31,21 @@ def testbed() -> Iterator[Testbed]:
 
 
 def test_a_sqlite_store_moves_to_redis_and_the_hubs_find_each_other(testbed: Testbed, tmp_path: Path) -> None:
-    """The hubs of b985b8f's file store in SQLite, and have no host names in their tickets and their invite."""
+    asyncio.run(run_old_members(releases.environment(releases.LAST), tmp_path))
     testbed.env |= built_images()
-    releases.extract("b985b8f", tmp_path)
-    released = "--file", str(tmp_path / "docker-compose.yml")
-    testbed.compose(*released, "up", "-d", "--no-build", "hub2")
-    until(lambda: testbed.is_healthy("hub2"), "hub2 is ready")
-    assert testbed.crosses("lab.before")
-    testbed.compose(*released, "down")
-    with testbed.addresses_taken(3):
-        testbed.compose("up", "-d", "--no-build", "--scale", "worker=1", "worker")
-        for hub in ("hub1", "hub2"):
-            assert '"topic":"lab.before","events":1' in testbed.broker(hub, "store", "/data/before-redis", "--json")
-            replayed = testbed.broker(hub, "sub", f"@/tickets/{hub}", "lab.before", "--since", "start", "--count", "1")
-            assert "lab.before" in replayed
-        assert testbed.crosses("lab.after")
-        testbed.compose("restart", "hub1")
-        until(lambda: testbed.is_healthy("hub1") and testbed.is_healthy("worker"), "hub1 starts again")
+    testbed.compose("up", "--no-start", "--no-build", "hub2")
+    for hub, data in ("hub1", "a"), ("hub2", "b"):
+        volumes = "-v", f"{tmp_path / data}:/old:ro", "-v", f"{testbed.project}_{hub}:/data"
+        copy = "cp -a /old/. /data && chown -R 10001:10001 /data"
+        run("docker", "run", "--rm", *volumes, testbed.env["BASE_IMAGE"], "sh", "-c", copy)
+    testbed.compose("up", "-d", "--no-build", "--scale", "worker=1", "worker")
+    for hub, events in ("hub1", 2), ("hub2", 3):
+        assert f'"topic":"t","events":{events}' in testbed.broker(hub, "store", "/data/before-redis", "--json")
+        replayed = testbed.broker(hub, "sub", f"@/tickets/{hub}", "t", "--since", "start", "--count", "2", "--json")
+        assert [json.loads(line)["detail"] for line in replayed.splitlines() if line.startswith("{")] == [1, 2]
+    assert testbed.crosses("lab.after")
+    testbed.compose("restart", "hub1")
+    until(lambda: testbed.is_healthy("hub1") and testbed.is_healthy("worker"), "hub1 starts again")
 
 
 def test_prometheus_and_grafana_can_read_a_private_checkout(testbed: Testbed, tmp_path: Path) -> None:

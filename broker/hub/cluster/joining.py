@@ -17,7 +17,7 @@ from broker.discovery.connector import Connector
 from broker.discovery.ticket_file import TicketFile, read_ticket
 from broker.errors import ConfigError, ConnectError, FrameError, Refused, TicketError, Unreachable
 from broker.hub.cluster.links import MAX_STATE_ENTRIES, NEEDS_REDIS, OTHER_REDIS, OTHER_RELEASE
-from broker.hub.cluster_state import CLUSTER_IS_FULL
+from broker.hub.cluster_state import CLUSTER_IS_FULL, Cluster
 from broker.protocol.chunks import ChunkAssembler
 from broker.protocol.codec import decode, encode
 from broker.protocol.dial_findings import findings_of, with_advice
@@ -26,7 +26,7 @@ from broker.protocol.wire import CLUSTER_CAPABILITY, PROTOCOL_VERSION, CloseCode
 from broker.runtime.clock import SystemClock
 from broker.runtime.ffi import attach, explain
 
-__all__ = ["UPGRADE_PAGE", "check_can_join", "follow_join_file", "join_cluster", "read_join_ticket"]
+__all__ = ["check_can_join", "check_can_leave", "follow_join_file", "join_cluster", "read_join_ticket"]
 
 JOIN_TIMEOUT: Final = 20.0
 """Seconds for joining a cluster, including the dial."""
@@ -48,12 +48,27 @@ ADVICE: Final = {
 
 def check_can_join(config: HubConfig) -> None:
     """Raise ConfigError if a hub is to join a cluster without Redis, before it creates a store of its own."""
-    if config.join is not None and config.store.engine in (None, "sqlite", "memory"):
+    if config.join is not None and not config.store.is_redis:
         raise ConfigError(
             "a cluster needs Redis: all its hubs must have the same Redis URL as store.engine\n"
             "if the other hubs run without Redis, stop all, run `broker store DIR --move-to REDIS_URL` for one of "
-            f"them, and start all on that Redis; see {UPGRADE_PAGE}",
+            f"them, and start all on that Redis. To run this hub alone, remove --join. See {UPGRADE_PAGE}",
             key="join",
+        )
+
+
+def check_can_leave(config: HubConfig, cluster: Cluster) -> None:
+    """Raise ConfigError if a hub without Redis has been in a cluster, unless its config denies all the other hubs.
+
+    Otherwise two former members could each serve a part of the fleet, and nobody would notice.
+    """
+    if kept := [one for one in cluster.others if one not in config.admission.deny]:
+        raise ConfigError(
+            f"{config.data} belongs to a member of a cluster, and a cluster needs Redis; see {UPGRADE_PAGE}\n"
+            "to keep the cluster, stop all its hubs, run `broker store DIR --move-to REDIS_URL` for only one of them, "
+            "and start all on that Redis\n"
+            f"to make this a single hub, stop the others for good, and add them to admission.deny: {', '.join(kept)}",
+            key="store.engine",
         )
 
 

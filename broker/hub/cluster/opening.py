@@ -13,7 +13,7 @@ from broker import _gossip_ext as ext
 from broker.config import HubConfig
 from broker.errors import ConfigError
 from broker.hub.access.admission import Admission
-from broker.hub.cluster.joining import UPGRADE_PAGE, join_cluster
+from broker.hub.cluster.joining import check_can_leave, join_cluster
 from broker.hub.cluster.links import ClusterLinks
 from broker.hub.cluster.membership import Membership, has_been_member
 from broker.hub.cluster.secret import ClusterSecret
@@ -62,19 +62,8 @@ async def load_or_join_cluster(
 
 
 def _make_single(config: HubConfig, cluster: Cluster) -> None:
-    """Make a hub without Redis forget the other hubs, once its config denies them all.
-
-    Otherwise two former members could each serve a part of the fleet, and nobody would notice.
-    """
-    if kept := [one for one in cluster.others if one not in config.admission.deny]:
-        raise ConfigError(
-            f"{config.data} belongs to a member of a cluster, and a cluster needs Redis as its store.engine\n"
-            "to keep the cluster, stop all its hubs, run `broker store DIR --move-to REDIS_URL` for one of them, and "
-            "start all on that Redis\n"
-            f"to make this a single hub, stop the others for good, and add them to admission.deny: {', '.join(kept)}\n"
-            f"see {UPGRADE_PAGE}",
-            key="store.engine",
-        )
+    """Make a hub without Redis forget the other hubs."""
+    check_can_leave(config, cluster)
     if cluster.others:
         log.warning("this hub has left its cluster, and is a single hub from now on")
     cluster.leave()

@@ -53,7 +53,9 @@ class SharedLosses(Losses):
             sorted(((name, one.watermark) for name, one in self._tombstones.items()), key=lambda one: one[1])
         )
         self._eras: Sequence[Era] = ()
-        is_other_store = self._has_restarted and not is_known
+        # The move of one member's store has recorded the loss of all the others', and an operator may have accepted it.
+        is_covered = not alone and store.last_loss > 0 and store.record(INCARNATION_RECORD) is not None
+        is_other_store = self._has_restarted and not (is_known or is_covered)
         if store.was_behind:
             self._report_loss("has lost confirmed writes", is_restore=True)
         elif is_other_store and (saved_state.life or store.records(GROUP_RECORDS)):

@@ -1,6 +1,8 @@
 """A cluster needs one Redis, and a member of a cluster without one becomes a single hub only on request."""
 
+import asyncio
 import time
+from functools import partial
 
 import pytest
 
@@ -9,6 +11,7 @@ from broker.config import HubConfig
 from broker.errors import ConfigError, Refused, StoreError
 from broker.hub.store import redis
 from broker.hub.store.redis_scripts import FORMAT, PREFIX
+from tests.cli.processes import broker
 from tests.hub.cluster.rig import FAST, add_former_member, cluster_invite
 from tests.redis.in_memory_rig import MemoryRedis, on_redis
 from tests.rig import TIMEOUT, a_hub, details, take
@@ -58,6 +61,18 @@ async def test_a_former_member_runs_alone_once_it_denies_the_others(tmp_path, en
             if engine == "sqlite":
                 async with spoke.subscribe("t", since="start") as events:
                     assert details(await take(events, 1)) == [1]
+
+
+@pytest.mark.slow
+async def test_check_refuses_what_the_start_would(tmp_path):
+    await start(data=tmp_path)
+    other = add_former_member(tmp_path)
+    (config := tmp_path / "hub.toml").write_text("open = true")
+    check = partial(asyncio.to_thread, broker, "check", config, "--data", tmp_path)
+    refused = await check()
+    assert (refused.returncode, refused.stderr.rstrip().endswith(other)) == (2, True)
+    assert (await check(BROKER_ADMISSION_DENY=other)).returncode == 0
+    assert "remove --join" in (await check(BROKER_JOIN="@invite")).stderr
 
 
 async def test_a_log_of_format_3_is_taken_over_once_its_hubs_have_stopped(tmp_path, monkeypatch, caplog):
