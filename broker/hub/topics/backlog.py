@@ -221,7 +221,7 @@ class Backlog(LaggingSubscribers):
                 target.watermark = min((watermark, after), target.watermark or (watermark, after))
 
     def _anticipate_gaps(self, replay: Replay, state: TopicState, since: RingSince, after: int) -> None:
-        """Have a replay begin by reporting the events that this hub has given up, as when another had removed them."""
+        """Have a replay begin by reporting the events that this hub has given up, which leave gaps in its store."""
         ring = state.ring
         sequences = state.ring.sequences.all()
         if state.stored and sum(one.newest - one.removed for one in sequences) > ring.next_index - state.stored.first:

@@ -76,7 +76,7 @@ UNKNOWN_HISTORY_REASONS: Final = {
     VALUES_DELETED: "the hub has deleted last values because its store was full or it had too many topics",
     WITHHELD: f"the hub's store was restored, so it withholds last values that may be out of date; {END_WITHHOLDING}",
     "refused": "the hub has refused a pattern",
-    "not_copied": "events at another hub do not reach this hub: its retention rules exclude a subscribed topic",
+    "not_copied": "events at another hub may not reach this hub: its retention rules exclude a subscribed topic",
     "plain": "this hub does not report where sequences start",
 }
 """Explanations of why a subscription cannot tell whether it missed events (the verdict ``unknown``), keyed by the

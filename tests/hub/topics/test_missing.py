@@ -19,7 +19,7 @@ async def test_only_the_subscribers_of_a_missing_topic_get_unknown(caplog):
         await until(lambda: events.verdict == "unknown")
         assert "retention rules" in events.why
         assert [await verdict(hub, one) for one in ("late.1", ">", "late.2")] == ["unknown", "unknown", "complete"]
-        assert "events of late.1 at other hubs do not reach this hub" in caplog.text
+        assert "events of late.1 at other hubs may not reach this hub" in caplog.text
         assert unshared(hub) == (1, 0)
 
 
