@@ -33,7 +33,6 @@ def testbed() -> Iterator[Testbed]:
 def test_a_sqlite_store_moves_to_redis_and_the_hubs_find_each_other(testbed: Testbed, tmp_path: Path) -> None:
     asyncio.run(run_old_members(releases.environment(releases.LAST), tmp_path))
     testbed.env |= built_images()
-    testbed.compose("up", "--no-start", "--no-build", "hub2")
     for hub, data in ("hub1", "a"), ("hub2", "b"):
         volumes = "-v", f"{tmp_path / data}:/old:ro", "-v", f"{testbed.project}_{hub}:/data"
         copy = "cp -a /old/. /data && chown -R 10001:10001 /data"
