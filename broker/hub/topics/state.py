@@ -397,7 +397,8 @@ class TopicState:
     def repaired_frame(self, publisher: str, epoch: str, first: int, last: int, previous: Origin | None) -> bytes:
         """Encode the ``topic.repaired`` that precedes some events, and names the topic's event before them."""
         is_forgotten = previous is not None and not self.ring.sequences.get(previous.publisher, previous.epoch)
-        return RepairedMessage(self.topic, publisher, epoch, first, last, previous, forgotten=is_forgotten).frame()
+        notice = RepairedMessage(self.topic, publisher, epoch, first, last, previous, forgotten=is_forgotten or None)
+        return notice.frame()
 
     def is_held(self, key: tuple[str, str], seq: int) -> bool:
         """Return whether an event waits in the ingress throttle."""
