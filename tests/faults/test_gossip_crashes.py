@@ -43,7 +43,7 @@ sys.exit(main())
 """A program that runs a hub and kills it at one call of a method. Its argument is one of the values of `STEPS`."""
 
 STEPS = {
-    "batch received": "broker.hub.gossip.swarm:TopicSwarm:on_gossip:before:20",
+    "event received": "broker.hub.gossip.swarm:TopicSwarm:ingest:before:20",
     "event in order": "broker.hub.topics.topics:Topics:accept:before:20",
     "event in the ring": "broker.hub.topics.topics:Topics:accept:after:20",
     "event fanned out": "broker.hub.topics.lagging:LaggingSubscribers:flush_topic:after:20",
