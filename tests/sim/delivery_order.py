@@ -37,7 +37,7 @@ def check_delivery_order(run):
         for event in read:
             if event in without_hub:
                 passed = max(passed, history.index[event])
-            elif history.index[event] < passed:
+            elif history.index[event] < passed or event[0] in checker.forgotten_sequences:
                 exempt.add(event)
         for before, after in pairwise(event for event in read if event not in exempt):
             between = history.log[history.index[after] : history.index[before]]

@@ -208,11 +208,7 @@ class Backlog(LaggingSubscribers):
                     first_seqs = replay.target(state).first_seqs
                     key = (sequence.publisher, sequence.epoch)
                     first_seqs[key] = min(first, first_seqs.get(key, first))
-        # The store still has the events of the sequences that the ring has forgotten. Positions may name some of those.
-        if isinstance(since, dict) and state.stored and ring.sequences.newest_evicted_index >= state.stored.first:
-            for publisher, (epoch, received) in since.items():
-                if (known := ring.sequences.get(publisher, epoch)) is None or received + 1 < known.first:
-                    replay.target(state).first_seqs[publisher, epoch] = received + 1
+        # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
         if since is None or ring.sequences.newest_evicted_index >= max(oldest, after or 0):
             if not watermark:
                 ring.move_cursor(peer, 0, back=True)
