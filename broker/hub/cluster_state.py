@@ -158,7 +158,9 @@ class Cluster:
     def leave(self) -> None:
         """Forget all other hubs and their administrators. The caller must `save` this."""
         self.was_member = bool(self.others)
-        self.others, self.names, self.departed = {}, {}, {}
+        self.others = {}
+        self.names = {}
+        self.departed = {}
         self.had_other_hubs = False
         self.admins = {hub: one for hub, one in self.admins.items() if hub == self.hub}
 

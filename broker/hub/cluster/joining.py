@@ -43,7 +43,7 @@ ADVICE: Final = {
     OTHER_RELEASE: "stop all hubs of that cluster, and upgrade them first; see docs/operate/upgrading.md",
     CLUSTER_IS_FULL: "to free the place of a hub, see docs/operate/cluster.md#remove-a-hub",
 }
-"""What to do about each reason for which a hub is refused."""
+"""The advice that a joining hub gives its operator, by the reason for which the other hub has refused it."""
 
 
 def check_can_join(config: HubConfig) -> None:
