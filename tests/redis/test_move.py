@@ -21,10 +21,11 @@ from broker.hub.store.redis_commits import Committer
 from broker.hub.store.sqlite import SqliteStore
 from tests import releases
 from tests.cli.processes import cli, environment, rows
+from tests.hub.cluster.rig import add_former_member
 from tests.hub.store.released_stores_rig import NO_AGE_LIMIT, acknowledge, assert_yields_exactly, written_by
 from tests.hub.store.rig import store_set_aside
 from tests.redis.moved_history_rig import CARRIERS, History, move, read, running
-from tests.redis.rig import a_sentinel, url_of
+from tests.redis.rig import SECRET, a_sentinel, url_of
 from tests.redis.servers import PASSWORD
 from tests.rig import TIMEOUT, details
 
@@ -239,6 +240,21 @@ async def test_a_restored_file_beside_the_moved_log_gets_no_advice_to_move_again
     with pytest.raises(ConfigError, match=r"already has a moved store\nremove ") as refused:
         await assert_whole(data, server.url)
     assert "--move-to" not in str(refused.value)
+
+
+async def test_the_loss_of_a_members_move_does_not_cover_a_hub_that_has_lost_another_log(
+    server, data, tmp_path, caplog, dead_address
+):
+    other, config = tmp_path / "other", {"cluster": {"secret": SECRET}}
+    async with running(other, server.url, **config) as admin:
+        await admin.publish("a.x", "in the first log", confirm=True)
+    server.kill()
+    server.start(empty=True)
+    for member in data, other:
+        add_former_member(member, dead_address)
+    await move(data, server.url)
+    async with running(other, server.url, **config):
+        assert "not the one that the hub last ran with" in caplog.text
 
 
 def test_a_store_moves_to_another_database_after_its_hub_has_run_without_it(server, data, caplog):

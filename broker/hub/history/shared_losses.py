@@ -11,6 +11,7 @@ import orjson
 from broker.hub.data_dir import HubState
 from broker.hub.history.losses import NO_WATERMARK, Losses, Marks, TopicTable
 from broker.hub.store import INCARNATION_RECORD, StoreState
+from broker.hub.store.engine_change import SQLITE
 from broker.hub.store.log_history import ACCEPTED_LOSS, RESTORE_RECORD, TOMBSTONE_RECORDS, WAIVER_RECORDS, Tombstone
 from broker.hub.store.shared_log import GROUP_RECORDS, MIGRATED_RECORD, Era, LogHead
 from broker.hub.store.shared_store import SharedStore
@@ -54,7 +55,8 @@ class SharedLosses(Losses):
         )
         self._eras: Sequence[Era] = ()
         # The move of one member's store has recorded the loss of all the others', and an operator may have accepted it.
-        is_covered = not alone and store.last_loss > 0 and store.record(INCARNATION_RECORD) is not None
+        was_member = not alone and saved_state.engine in (None, SQLITE)
+        is_covered = was_member and store.last_loss > 0 and store.record(INCARNATION_RECORD) is not None
         is_other_store = self._has_restarted and not (is_known or is_covered)
         if store.was_behind:
             self._report_loss("has lost confirmed writes", is_restore=True)

@@ -77,10 +77,10 @@ def send_control(spoke, type, detail):
     spoke._link.control(type, detail)
 
 
-def add_former_member(data):
+def add_former_member(data, address="127.0.0.1:1"):
     """Make a stopped hub's directory that of a member of a cluster without Redis, and return the other's NodeId."""
     state = Cluster.load(data, "", Random())
-    state.add(Ticket(node_id := ext.node_id(bytes(range(32))), ("127.0.0.1:1",)))
+    state.add(Ticket(node_id := ext.node_id(bytes(range(32))), (address,)))
     return node_id
 
 
