@@ -20,6 +20,10 @@ def check_delivery_order(run):
     def describe(event):
         return f"{event[1]} of {run.names[event[0][1]]}"
 
+    def is_surplus(record, event):
+        is_forgotten = event[0] in checker.forgotten_sequences
+        return is_forgotten and not checker.verdicts.is_due(record, history, history.index[event])
+
     for one, topic in product(checker.records, TOPICS):
         if not one.covers(topic) or one.sub.why:
             continue
@@ -37,7 +41,7 @@ def check_delivery_order(run):
         for event in read:
             if event in without_hub:
                 passed = max(passed, history.index[event])
-            elif history.index[event] < passed or event[0] in checker.forgotten_sequences:
+            elif history.index[event] < passed or is_surplus(one, event):
                 exempt.add(event)
         for before, after in pairwise(event for event in read if event not in exempt):
             between = history.log[history.index[after] : history.index[before]]

@@ -23,14 +23,17 @@ __all__ = ["ResumeChecker"]
 class ResumeChecker:
     """Compares what a subscription reads with what its predecessors have read. ``rules`` is ``topics.retention``."""
 
-    def __init__(self, verdicts: VerdictChecker, rules: Mapping[str, Any]) -> None:
-        self._verdicts, self._rules = verdicts, rules
+    def __init__(self, verdicts: VerdictChecker, rules: Mapping[str, Any], forgotten: set[Key]) -> None:
+        self._verdicts, self._rules, self._forgotten = verdicts, rules, forgotten
 
     def on_read(self, record: SubscriptionRecord, key: Key, seq: int) -> None:
         """Check that no predecessor has read an event, unless docs/reference/guarantees.md allows that: the hub lost it
-        in a crash and was sent it again, or the subscription had it before it was stored and then saved a watermark."""
+        in a crash and was sent it again, or the subscription had it before it was stored and then saved a watermark,
+        or it had to guess where a forgotten sequence continues."""
         earlier = _predecessors(record)
         if not any(seq in one.read.get(key, ()) for one in earlier):
+            return
+        if key in self._forgotten and any(one.sub.handshake.unknown_reason for one in earlier):
             return
         saved = [number for one in (record, *earlier) for _, number in _watermarks(one).values()]
         if not any(

@@ -84,7 +84,9 @@ class Run:
         disk = scenario.hub_spec.disk
         self.checker.stores_all = bool(disk) and all(rule for _, rule in disk.retention) and self.no_topic_evicted()
         if disk and WITH_RESUMES <= scenario.seed < WITH_GROUPS:
-            self.checker.resumes = ResumeChecker(self.checker.verdicts, dict(disk.retention))
+            self.checker.resumes = ResumeChecker(
+                self.checker.verdicts, dict(disk.retention), self.checker.forgotten_sequences
+            )
         self.checker.verdicts.keeps_last_values = bool(scenario.hub_spec.age_limits)
         self.specs = {one.name: one for one in scenario.spokes}
         self.node_ids = {one.name: f"{int(one.name[1:]):064x}" for one in scenario.spokes}

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from broker.hub.store import LogPage, PlainPage, StoredRun
 from broker.hub.store.stored_topic import StoredTopic, is_clear, may_have_clears
 
-__all__ = ["MISSING", "REMOVED", "UNWANTED", "LogCursor", "LostRange", "part_of", "sift"]
+__all__ = ["MISSING", "REMOVED", "UNWANTED", "GapFinder", "LogCursor", "LostRange", "part_of", "sift"]
 
 REMOVED: Final = "removed"
 """The reason for events that retention has removed."""
@@ -21,6 +21,8 @@ MISSING: Final = "missing"
 """The reason for events that the store should have returned, and has not."""
 UNWANTED: Final = "unwanted"
 """The reason for events that the reader has asked to skip. They are no loss, but its position passes them."""
+MAX_FOLLOWED: Final = 16_384
+"""The number of sequences after which a `GapFinder` starts afresh. Subscribers ask for the gaps that it misses."""
 
 
 class LostRange(NamedTuple):
@@ -147,6 +149,25 @@ class LogCursor:
             else:
                 self.events[topic] = self.events.get(topic, 0) + part.events
                 self.runs.append(part)
+
+
+class GapFinder:
+    """Follows one topic's rows in their order, and finds the events that the store lacks between two of a sequence."""
+
+    def __init__(self) -> None:
+        self._end = -1
+        self._due: dict[tuple[str, str], int] = {}
+
+    def missing_before(self, run: StoredRun) -> int | None:
+        """Return the first number of the gap before a row, if there is one."""
+        if run.end <= self._end:
+            return None
+        if run.start != self._end or len(self._due) > MAX_FOLLOWED:  # the rows in between may have any numbers
+            self._due.clear()
+        self._end = run.end
+        first = self._due.get(key := (run.publisher, run.epoch), run.first)
+        self._due[key] = run.last + 1
+        return first if first < run.first else None
 
 
 def sift(run: StoredRun, now: float, max_bytes: float) -> Iterator[tuple[StoredRun, str]]:

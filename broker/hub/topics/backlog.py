@@ -191,7 +191,7 @@ class Backlog(LaggingSubscribers):
         replay = self._connection(peer).by_topic.get(state)
         if replay:
             replay.add(state)
-            if not (state.ingress.is_direct or self._store.has_other_hubs()):
+            if not self._store.has_other_hubs():
                 self._anticipate_gaps(replay, state, since, after or 0)
         if not ring.durable:
             return
@@ -216,16 +216,24 @@ class Backlog(LaggingSubscribers):
                 target = replay.target(state)
                 target.watermark = min((watermark, after), target.watermark or (watermark, after))
 
+    def rewind_to_event(self, state: TopicState, peer: int, event: Origin) -> None:
+        """Make a subscriber's replay of a topic start at a stored event at the latest, though its sequence is
+        forgotten."""
+        replay = self._connection(peer).by_topic.get(state)
+        if replay and state.stored and state.ring.sequences.newest_evicted_index >= state.stored.first:
+            first_seqs = replay.target(state).first_seqs
+            key = event.publisher, event.epoch
+            first_seqs[key] = min(event.seq, first_seqs.get(key, event.seq))
+
     def _anticipate_gaps(self, replay: Replay, state: TopicState, since: RingSince, after: int) -> None:
         """Have a replay begin by reporting the events that this hub has given up, which leave gaps in its store."""
         ring = state.ring
-        sequences = state.ring.sequences.all()
-        if state.stored and sum(one.newest - one.removed for one in sequences) > ring.next_index - state.stored.first:
+        if state.stored and ring.gap_index >= max(state.stored.first, after):
             received = {} if since is None else ring.received_up_to(since)
-            for one in sequences:
+            for one in ring.sequences.all():
                 if one.newest_index >= after and (first := max(one.removed, received.get(one, 0)) + 1) < one.newest:
                     replay.target(state).expected[one.publisher, one.epoch] = first
-        if since != "start":
+        if since != "start" or state.ingress.is_direct:
             return
         tails = [
             (*key, *lost)

@@ -17,6 +17,7 @@ from itertools import chain, pairwise
 from operator import itemgetter
 from typing import Final
 
+from broker.hub.history.cursor import GapFinder
 from broker.hub.history.seek import SeekTarget, seek, seek_gaps
 from broker.hub.store import BLOCK_BYTES, BLOCK_OFFSETS, LogPage, PlainPage, StoredRun
 from broker.hub.store.topic_store import TopicStore
@@ -61,6 +62,7 @@ class Replay:
         """By topic, an offset before which it has no unread event. A topic without an entry needs a seek."""
         self._reading: Members = {}
         """The topics to which the result of the running read still applies."""
+        self._gap_finders: dict[TopicState, GapFinder] = {}
         self._expects_plain = False
         """Whether the next page is likely to be a `PlainPage` of many rows."""
         self._from_store = store.head if store.has_other_hubs() else 0
@@ -74,6 +76,7 @@ class Replay:
 
     def _forget_offset(self, state: TopicState) -> None:
         self._offsets.pop(state, None)
+        self._gap_finders.pop(state, None)
         if state.stored:
             self._reading.pop(state.stored, None)
 
@@ -117,6 +120,8 @@ class Replay:
                 if (cursor.reads_store and cursor.index < state.ring.first_index) or state in self._targets:
                     return True
                 if is_merged and cursor.index < state.stored.stored and self._offsets.get(state, 0) < self._from_store:
+                    return True
+                if is_merged and cursor.index <= state.ring.gap_index < state.stored.stored:  # only pages show gaps
                     return True
         return False
 
@@ -171,7 +176,7 @@ class Replay:
         self._store.query(lambda store: (seek(store, indexes, targets), seek_gaps(store, targets)), found)
 
     def _report_gaps(self, gaps: list[tuple[int, StoredRun]]) -> None:
-        """Report the gaps before unread rows as lost. The subscriber would hold those rows back while others pass."""
+        """Report the gaps before unread rows as lost. The subscriber would hold their topics back while others pass."""
         members = {topic.name: one for topic, one in self._reading.items()}
         frames = list[bytes]()
         for first, run in gaps:
@@ -180,6 +185,12 @@ class Replay:
                 self._lagging.count_lost(members[run.topic][0], self.peer, [span])
                 frames.append(lost_frame(run.topic, *span))
         self._lagging.send_in_order(self.peer, frames)
+
+    def _find_gaps(self, runs: list[StoredRun], states: dict[str, TopicState]) -> list[tuple[int, StoredRun]]:
+        """Return those rows of some topics that follow a gap, each with the gap's first number."""
+        finders = {name: self._gap_finders.setdefault(state, GapFinder()) for name, state in states.items()}
+        found = ((finders[run.topic].missing_before(run), run) for run in runs if run.topic in finders)
+        return [(first, run) for first, run in found if first is not None]
 
     def _read_page(self, then: Callable[[], None]) -> None:
         """Read the next page of the store's log, send the subscriber its events, and then call ``then``."""
@@ -196,9 +207,12 @@ class Replay:
             if page.end > limit or len(members) < count:  # topics can leave the replay during the read
                 runs = [run for run in page.runs if run.offsets[0] < limit and store.topics[run.topic] in members]
                 page = LogPage(runs, min(page.end, limit))
+            gapped = {one.topic: one for one, cursor in members.values() if cursor.index <= one.ring.gap_index}
+            if gapped and (gaps := self._find_gaps(page.runs, gapped)):
+                self._report_gaps(gaps)
             builder = StoredFrames(store, self._lagging, self.peer, members)
             builder.cursor.take(page, store.topics)
-            self._expects_plain = builder.cursor.is_plain and len(page.runs) >= MANY_ROWS
+            self._expects_plain = builder.cursor.is_plain and len(page.runs) >= MANY_ROWS and not gapped
             self._send(builder, [], page.end)
             then()
 

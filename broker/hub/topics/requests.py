@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from broker.hub.sessions import Sessions
 from broker.hub.topics.compact_positions import Continuations
-from broker.protocol.topics.positions import SequenceStart
+from broker.protocol.topics.positions import Origin, SequenceStart
 from broker.protocol.wire import CloseCode
 
 __all__ = ["SubscribeQueue", "SubscribeRequest"]
@@ -33,6 +33,7 @@ class SubscribeRequest:
         settle: The subscription has started on this connection, and only wants the reply. Its streams and swarms
             already carry all its events, so they are not rewound.
         only: The topic that has stopped arriving by gossip. No other needs to be rewound.
+        discarded: By topic, the first event that was sent, and for which the subscription had no room.
         refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
         continuations: Where sequences continue, if the subscriber's positions leave some out.
@@ -52,6 +53,7 @@ class SubscribeRequest:
     resubscribe: bool
     settle: bool
     only: str | None = None
+    discarded: dict[str, Origin] = field(default_factory=dict)
     refused: bool
     found: dict[str, tuple[int, list[SequenceStart]]] = field(default_factory=dict)
     continuations: Continuations | None = None
@@ -72,7 +74,7 @@ class SubscribeRequest:
     def size(self) -> int:
         """An estimate of the bytes that the request holds."""
         positions = sum(map(len, self.since.values())) + len(self.since) if isinstance(self.since, dict) else 0
-        return 1_024 + sum(64 + len(pattern) for pattern in self.patterns) + 256 * positions
+        return 1_024 + sum(64 + len(pattern) for pattern in self.patterns) + 256 * (positions + len(self.discarded))
 
 
 class SubscribeQueue:

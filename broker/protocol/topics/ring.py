@@ -97,6 +97,7 @@ class Ring:
     Attributes:
         first_index: The topic index (position in the topic's log) of the oldest entry.
         next_index: The topic index that the next entry will get.
+        gap_index: The topic index of the newest event that may follow a gap in its sequence, or -1.
         bytes: The total size of the entries.
         blocked: Whether the ring is over capacity for a slow subscriber, so that acknowledgements are withheld.
         durable: Whether the topic's events are written to the store.
@@ -114,6 +115,7 @@ class Ring:
         self._capacity_bytes = capacity_bytes
         self._entries = Entries()
         self.first_index = self.next_index = 0
+        self.gap_index = -1
         self.bytes = 0
         self.blocked = self.durable = False
         self.stored = _NEVER
@@ -147,8 +149,10 @@ class Ring:
         if not sequence.dirty:  # also for a duplicate, whose publisher has missed the acknowledgement
             sequence.dirty = True
             self._dirty.append(sequence)
-        if seq <= sequence.newest:
-            return AppendOutcome.DUPLICATE
+        if seq != sequence.newest + 1:
+            if seq <= sequence.newest:
+                return AppendOutcome.DUPLICATE
+            self.gap_index = self.next_index
         sequence.newest = seq
         sequence.indexes.append(self.next_index)
         self._entries.append(sequence, seq, frame, next(self._arrivals))

@@ -203,3 +203,18 @@ async def test_the_last_values_of_many_topics_take_few_reads(tmp_path, monkeypat
             assert sorted(await numbers(events, 300)) == list(range(300, 600))
             assert await events.settle(TIMEOUT) == "complete"
         assert len(reads) <= 4
+
+
+async def test_a_gap_in_a_sequence_lets_no_topic_pass(tmp_path):
+    async def check(hub):
+        async with spokes(hub.ticket, "late") as (late,), late.subscribe("t.*", since="start") as events:
+            assert await numbers(events, 4) == [0, 1, 2, 3]
+            assert await events.settle(TIMEOUT) == "lost([2, 4])"
+
+    async with a_hub(data=tmp_path) as hub, a_peer(hub.ticket) as peer:
+        for number, (topic, seq) in enumerate([("t.a", 1), ("t.a", 5), ("t.a", 6), ("t.b", 1)]):
+            peer.send(topic, number, meta={"author": peer.endpoint.node_id, "epoch": "0" * 16, "seq": seq})
+            await peer.receive("topic.ack", topic=topic, seq=seq)
+        await check(hub)
+    async with a_hub(data=tmp_path) as hub:
+        await check(hub)
