@@ -54,7 +54,7 @@ async def read_admissions(config: HubConfig, *, waits: bool) -> AdmissionState:
     """
     state = AdmissionState() if config.data is None else await finish_in_thread(AdmissionsFile(config.data).read)
     url = config.store.engine
-    if url not in (None, "memory", "sqlite") and (secret := await finish_in_thread(_cluster_secret, config)):
+    if url and config.store.is_redis and (secret := await finish_in_thread(_cluster_secret, config)):
         if waits:
             await wait_for_redis(url)
         async with aclosing(Server(url)) as server:

@@ -472,7 +472,7 @@ groups:
         for: 1m30s
         labels: {severity: warn, product: broker}
         annotations:
-          summary: "events from other hubs do not reach hub {{ $labels.instance }}: {{ $labels.reason }}"
+          summary: "events from other hubs may not reach hub {{ $labels.instance }}: {{ $labels.reason }}"
           runbook: docs/runbook.md#topicsnotshared
       - alert: GossipIneffective
         expr: |-

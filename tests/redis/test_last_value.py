@@ -9,7 +9,7 @@ from broker import connect
 from broker.hub.store import shared_store
 from broker.protocol.gossip import mode as modes
 from tests.redis.rig import SECRET, partitioned, place
-from tests.rig import FAST, TIMEOUT, a_hub, details, spokes, take, until
+from tests.rig import FAST, TIMEOUT, MetricValues, a_hub, details, spokes, take, until
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 
@@ -98,6 +98,7 @@ async def test_delivery_goes_on_without_redis_except_to_subscribers_of_last_valu
         await kiosk.call("hub.topics")
         assert not values.queued
         assert "may get t in another order" in caplog.text
+        assert sum(MetricValues(hub)("limited_total", limit="commit_wait") for hub in hubs) > 0
         await stack.aclose()
         assert details(await take(values, 1)) == [1]
 

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Final
 from broker.errors import TopicError
 from broker.hub.component import Component, Scheduler
 from broker.hub.gossip.throttle import IngressThrottle
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.hub.store.shared_store import SharedStore
@@ -100,6 +101,7 @@ class ForwardedIngress(Component):
         store: SharedStore,
         throttle: IngressThrottle,
         may_publish: Callable[[str, str], bool],
+        metrics: HubMetrics,
         scheduler: Scheduler,
         clock: Clock,
     ) -> None:
@@ -108,6 +110,7 @@ class ForwardedIngress(Component):
         self._store = store
         self._throttle = throttle
         self._may_publish = may_publish
+        self._metrics = metrics
         self._scheduler = scheduler
         self._clock = clock
         self._gaps: dict[Key, _Gap] = {}
@@ -193,6 +196,8 @@ class ForwardedIngress(Component):
                 self._gaps[key] = gap
                 self._ask(state, key, gap)
                 self._scheduler.schedule_flush(self)
+            else:
+                self._metrics.record_limit("forwarded_gaps")
             return
         gap.heard_at = self._clock.monotonic()
         if seq > gap.last or gap.peer not in self._sessions:

@@ -91,21 +91,14 @@ class RepairRequests:
         self._denied: dict[Key, tuple[int, int, set[int]]] = {}
         self._refills: dict[Key, _Refill] = {}
 
-    def request(self, key: Key, first: int, last: int, publisher: int | None, members: Sequence[int]) -> bool:
-        """Request the missing events ``first`` to ``last`` from their publisher, or else from the members in turn.
-
-        Returns:
-            False if there is nobody to ask.
-        """
+    def request(self, key: Key, first: int, last: int, publisher: int | None, members: Sequence[int]) -> None:
+        """Request the missing events ``first`` to ``last`` from their publisher, or else from the members in turn."""
         if publisher is not None:
             self._send_request(publisher, key, first, last)
-            return True
-        if not members:
-            return False
-        turn = self._turns.get(key, 0)
-        self._evict_if_full(self._turns)[key] = turn + 1
-        self._send_request(members[turn % len(members)], key, first, last)
-        return True
+        elif members:
+            turn = self._turns.get(key, 0)
+            self._evict_if_full(self._turns)[key] = turn + 1
+            self._send_request(members[turn % len(members)], key, first, last)
 
     def was_requested(self, key: Key) -> bool:
         return key in self._requested

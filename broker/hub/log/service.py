@@ -114,7 +114,7 @@ class LogService(Component, StoreListener, LossListener):
         self._searches: dict[LogReader, Search] = {}
         self._idle_patterns: dict[str, None] = {}
         self._cut_off: set[LogReader] = set()
-        """The readers that have been told that events of another hub do not reach them."""
+        """The readers that have been told that events of another hub may not reach them."""
         self._cluster_due = -math.inf
         self._held: dict[LogReader, tuple[int, list[_Head]]] = {}
         """The requests for the log's end that wait for events which the hub knows of, and has not accepted yet."""

@@ -13,7 +13,7 @@ watermarks     tells subscribers where sequences begin and how far they are up t
 writer         hands new events to the store, and applies its results to the rings
 expired        forgets publishers' earlier runs whose events are gone
 requests       subscribe requests that wait for the store
-missing        topics whose events at other hubs do not reach this one
+missing        topics whose events at other hubs may not reach this one
 replies        looks up where a subscriber starts, also at a time, and tells it
 metrics        the gauges that are read from the table of topics
 resends        events that a reconnected publisher is sending again

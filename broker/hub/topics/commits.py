@@ -90,6 +90,7 @@ class CommittedDelivery(Backlog):
 
     def _hold_subscribers_of_last_values(self, state: TopicState, index: int) -> None:
         if self._store.has_other_hubs():
+            self._metrics.record_limit("commit_wait")
             warning = "Redis does not commit, so subscribers at other hubs may get %s in another order"
             self._order_warnings.warn(self._clock.monotonic(), "Redis", warning, state.topic)
         self._hold(state, [peer for peer in self.from_last.match(state.topic) if peer in state.fan_out_set], index)

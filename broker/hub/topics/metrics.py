@@ -70,7 +70,7 @@ class TopicGauges(Collector):
         )
         yield GaugeTable(
             "broker_topics_unshared",
-            f"Topics whose events at another hub of the cluster do not reach this hub, by reason ({NOT_COPIED}). "
+            f"Topics whose events at another hub of the cluster may not reach this hub, by reason ({NOT_COPIED}). "
             "Subscribers here get the verdict unknown.",
             ("reason",),
             lambda: [((NOT_COPIED,), len(self._missing))],

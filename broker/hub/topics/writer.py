@@ -159,7 +159,7 @@ class SharedWriter(StoreWriter):
         """
         ring = state.ring
         begin = topic.stored
-        owns_all = self._store.owns_all
+        owns_all = not self._store.has_other_hubs()
         arrivals = ring.arrivals(begin, ring.next_index)
         for start, sequence, first, all_frames in ring.runs(begin, BLOCK_OFFSETS, MAX_RUN_BYTES):
             at = start - begin

@@ -9,7 +9,7 @@ from broker.hub.cluster import ingress
 from tests.hub.cluster.rig import UNSTORED, cluster, cluster_invite, only
 from tests.hub.gossip.rig import NO_GOSSIP
 from tests.redis.in_memory_rig import on_redis
-from tests.rig import TIMEOUT, a_hub, a_peer, details, take, until
+from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, details, take, until
 
 SMALL_RING = {"topics": UNSTORED["topics"] | {"ring_events": 16}}
 BY_GOSSIP = {"topics": UNSTORED["topics"] | {"carrier": "gossip"}}
@@ -170,6 +170,7 @@ async def test_a_gap_beyond_the_limit_is_announced(tmp_path, monkeypatch, subscr
         link.is_full = True
         await publish(publisher, 1)
         await until(lambda: events.verdict.startswith("pending"))
+        assert MetricValues(second)("limited_total", limit="forwarded_gaps") > 0
         link.is_full = False
         monkeypatch.setattr(ingress, "MAX_GAPS", 1)
         await publish(publisher, 2)
