@@ -193,7 +193,7 @@ def a_response_goes_to_the_wrong_call(patch: pytest.MonkeyPatch) -> None:
 def no_heads_are_sent(patch: pytest.MonkeyPatch) -> None:
     """Send no heads, which are the only way to notice that gossip lost the last event of a sequence."""
     patch.setattr(HeadSchedule, "on_publish", lambda self, now: None)
-    patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now, *, in_swarm: [])
+    patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now: [])
 
 
 def swarm_heads_are_ignored(patch: pytest.MonkeyPatch) -> None:

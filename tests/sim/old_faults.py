@@ -142,8 +142,8 @@ def an_ended_subscription_resumes_after_its_pause(patch: pytest.MonkeyPatch) -> 
 def heads_are_announced_for_too_few_publishers(patch: pytest.MonkeyPatch) -> None:
     on_event = HeadTimers.on_event
 
-    def few(self: HeadTimers, key: Key, seq: int, now: float, *, in_swarm: bool) -> list[tuple[Key, int]]:
-        on_event(self, key, seq, now, in_swarm=in_swarm)
+    def few(self: HeadTimers, key: Key, seq: int, now: float) -> list[tuple[Key, int]]:
+        on_event(self, key, seq, now)
         while len(self._known) > 1:
             del self._known[next(iter(self._known))]
         return []

@@ -87,11 +87,15 @@ RARE_SEEDS = {
     2346: "events behind a gap came by stream and by gossip",
     2719: "a spoke that leaves one swarm queries only that topic",
     3181: "gossip loses the very last event and all its heads",
+}
+FAILED_SEEDS = {
+    800_071: "gossip comes while a topic is replayed from a number",
     1_400_548: "a full queue rewinds a replay into a forgotten sequence that has returned",
     1_400_810: "a full queue rewinds a replay into a forgotten sequence",
     1_500_675: "a resumed subscription only guesses the start of a forgotten sequence",
     3_000_034: "a replay meets the gap that a restore has left in a sequence",
 }
+"""Seeds that have found a fault, as they are drawn."""
 PINNED_SEEDS = {*LAST_VALUE_SEEDS, *RARE_SEEDS}
 """Seeds that were chosen for what happens in their runs, which sites and basic clients would change."""
 NOTHING_STORED = ((">", False),)

@@ -14,6 +14,7 @@ SEEDS = 150
 """Number of seeds within which each bug must be found. Most are found within two."""
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_a_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTATIONS[name](monkeypatch)

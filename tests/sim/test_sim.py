@@ -17,7 +17,7 @@ from tests.sim import __main__ as command_line
 from tests.sim import scenario
 from tests.sim.rig import ROOT, sim
 from tests.sim.runner import run
-from tests.sim.scenario import KINDS, RARE_SEEDS, draw
+from tests.sim.scenario import FAILED_SEEDS, KINDS, RARE_SEEDS, draw
 from tests.sim.shrink import find_failure, numbers, ranges
 
 SEEDS = 400
@@ -59,7 +59,7 @@ def test_the_command_takes_its_seeds_from_every_kind_of_scenario() -> None:
     assert sorted(seeds) == sorted(first + step for first in firsts for step in (0, 1))
 
 
-@pytest.mark.parametrize("seed", RARE_SEEDS, ids=RARE_SEEDS.get)
+@pytest.mark.parametrize("seed", [*RARE_SEEDS, *FAILED_SEEDS], ids=(RARE_SEEDS | FAILED_SEEDS).get)
 @pytest.mark.slow
 def test_seeds_that_reach_rare_states(seed: int) -> None:
     assert find_failure(draw(seed)) is None

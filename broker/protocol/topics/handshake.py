@@ -203,6 +203,8 @@ class Handshake(Generic[T]):
 
         Publishers of which nothing is replayed have no entry.
         """
+        self._backlog_ends: dict[str, list[tuple[Key, int]]] = {}
+        """If ``since`` is a number, the entries of `replayed_up_to` that may not have been reached, by topic."""
         self._lowest_reply: HubWatermark | None = None
         """The lowest resume point (watermark) in the hub's replies so far, while other subscribe requests are still
         unanswered."""
@@ -245,6 +247,14 @@ class Handshake(Generic[T]):
         if not self.unconfirmed_patterns:
             return True
         return any(matches(pattern, topic) for pattern in self._patterns if pattern not in self.unconfirmed_patterns)
+
+    def needs_stream(self, topic: str) -> bool:
+        """Return whether a topic is still being replayed from a number. That is no point in the hub's order: an event's
+        predecessor can lie before the start although older events are due, so gossip could overtake those."""
+        ends = self._backlog_ends.get(topic)
+        while ends and self._sequences.next_seq(ends[-1][0]) > ends[-1][1]:
+            ends.pop()
+        return bool(ends)
 
     def is_pending(self, *, connected: bool, paused: bool) -> bool:
         """Return whether the hub may have events that the subscription does not know about yet.
@@ -426,6 +436,8 @@ class Handshake(Generic[T]):
         )
         if is_reply and not confirmed and start.first <= start.newest and len(self.replayed_up_to) < MAX_TRACKERS:
             self.replayed_up_to[topic, start.publisher, start.epoch] = start.newest
+            if isinstance(self.since, int):
+                self._backlog_ends.setdefault(topic, []).append(((topic, *start[:2]), start.newest))
         return ready
 
     def on_unsure_starts(self, keys: Iterable[Key]) -> bool:
