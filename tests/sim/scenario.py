@@ -90,9 +90,11 @@ RARE_SEEDS = {
 }
 FAILED_SEEDS = {
     800_071: "gossip comes while a topic is replayed from a number",
+    1_400_049: "a topic leaves gossip before a subscription has its start",
     1_400_548: "a full queue rewinds a replay into a forgotten sequence that has returned",
     1_400_810: "a full queue rewinds a replay into a forgotten sequence",
     1_500_675: "a resumed subscription only guesses the start of a forgotten sequence",
+    1_700_056: "positions are saved before a last value is read",
     3_000_034: "a replay meets the gap that a restore has left in a sequence",
 }
 """Seeds that have found a fault, as they are drawn."""

@@ -165,7 +165,9 @@ async def test_an_unconfirmed_subscription_repeats_its_original_request() -> Non
     subscription = hub.subscribe(replied=False)
     hub.manager.switch_to_stream(T)
     hub.connect()
-    assert hub.requested_since() == [None, None, None]
+    assert hub.requested_since() == [None, None]
+    hub.reply(row(3, 2))
+    assert hub.requested_since()[-1][T], "the topic that has left gossip is rewound to where the subscription starts"
     hub.reply()
     assert subscription.verdict == "complete"
 
