@@ -327,7 +327,11 @@ class Checker:
     def on_read_again(self, record: SubscriptionRecord, event: Event) -> None:
         """Record that the application has read the hub's last value a second time, and check that it had to."""
         topic = event.key[0]
-        may_doubt = record.since == "last" and (record.has_reconnected or any(record.lost.values()))
+        key, seq = record.ended_on.get(topic, (event.key, event.seq))
+        is_unknown_to_hub = seq not in self.accepted.get(key, ())
+        may_doubt = record.since == "last" and (
+            record.has_reconnected or any(record.lost.values()) or is_unknown_to_hub
+        )
         if not may_doubt or record.ended_on.get(topic) == (event.key, event.seq):
             raise Failure(f"{record.name}: {_describe(event.key)} {event.seq} again, without a reason")
         record.ended_on[topic] = event.key, event.seq
