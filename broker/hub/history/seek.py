@@ -46,6 +46,10 @@ class SeekTarget:
     expected: dict[tuple[str, str], int] = field(default_factory=dict)
     """The first number that is due of each sequence, if the store may never have got it. These are no starts."""
 
+    def start_at(self, publisher: str, epoch: str, seq: int) -> None:
+        """Add a start at an event of a sequence."""
+        self.first_seqs[publisher, epoch] = min(seq, self.first_seqs.get((publisher, epoch), seq))
+
 
 def seek_gaps(store: StoreReader, targets: Mapping[str, SeekTarget]) -> list[tuple[int, StoredRun]]:
     """Return each ``expected`` number that the store lacks, with the header of its sequence's next row."""

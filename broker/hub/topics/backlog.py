@@ -205,9 +205,7 @@ class Backlog(LaggingSubscribers):
                 if (first := max(received + 1, sequence.first)) <= sequence.removed:
                     ring.move_cursor(peer, oldest, back=True)
                 elif first < ring.oldest_seq(sequence):
-                    first_seqs = replay.target(state).first_seqs
-                    key = (sequence.publisher, sequence.epoch)
-                    first_seqs[key] = min(first, first_seqs.get(key, first))
+                    replay.target(state).start_at(sequence.publisher, sequence.epoch, first)
         # Positions say nothing of the sequences that the ring has forgotten, but the store still has their events.
         if since is None or ring.sequences.newest_evicted_index >= max(oldest, after or 0):
             if not watermark:
@@ -221,9 +219,7 @@ class Backlog(LaggingSubscribers):
         forgotten."""
         replay = self._connection(peer).by_topic.get(state)
         if replay and state.stored and state.ring.sequences.newest_evicted_index >= state.stored.first:
-            first_seqs = replay.target(state).first_seqs
-            key = event.publisher, event.epoch
-            first_seqs[key] = min(event.seq, first_seqs.get(key, event.seq))
+            replay.target(state).start_at(*event)
 
     def _anticipate_gaps(self, replay: Replay, state: TopicState, since: RingSince, after: int) -> None:
         """Have a replay begin by reporting the events that this hub has given up, which leave gaps in its store."""

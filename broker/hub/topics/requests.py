@@ -33,7 +33,7 @@ class SubscribeRequest:
         settle: The subscription has started on this connection, and only wants the reply. Its streams and swarms
             already carry all its events, so they are not rewound.
         only: The topic that has stopped arriving by gossip. No other needs to be rewound.
-        discarded: By topic, the first event that was sent, and for which the subscription had no room.
+        discarded: By topic, the first event that has overflowed the subscription's queue.
         refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
         continuations: Where sequences continue, if the subscriber's positions leave some out.
