@@ -33,7 +33,7 @@ class SubscribeRequest:
         settle: The subscription has started on this connection, and only wants the reply. Its streams and swarms
             already carry all its events, so they are not rewound.
         only: The topic that has stopped arriving by gossip. No other needs to be rewound.
-        discarded: By topic, the first event that has overflowed the subscription's queue.
+        missing: By topic, the first event that the subscription knows it lacks.
         refused: The request had further patterns, which were invalid, or refused by access control or a limit.
         found: By topic, the start that a look-up has found: its topic index, and the sequences' ranges from there on.
         continuations: Where sequences continue, if the subscriber's positions leave some out.
@@ -53,7 +53,7 @@ class SubscribeRequest:
     resubscribe: bool
     settle: bool
     only: str | None = None
-    discarded: dict[str, Origin] = field(default_factory=dict)
+    missing: dict[str, Origin] = field(default_factory=dict)
     refused: bool
     found: dict[str, tuple[int, list[SequenceStart]]] = field(default_factory=dict)
     continuations: Continuations | None = None
@@ -74,7 +74,7 @@ class SubscribeRequest:
     def size(self) -> int:
         """An estimate of the bytes that the request holds."""
         positions = sum(map(len, self.since.values())) + len(self.since) if isinstance(self.since, dict) else 0
-        return 1_024 + sum(64 + len(pattern) for pattern in self.patterns) + 256 * (positions + len(self.discarded))
+        return 1_024 + sum(64 + len(pattern) for pattern in self.patterns) + 256 * (positions + len(self.missing))
 
 
 class SubscribeQueue:
