@@ -1,4 +1,4 @@
-"""Settings for all tests: Hypothesis profiles, collection, scheduling, ports, and the rule that CI skips no test.
+"""Settings for all tests: Hypothesis profiles, collection, scheduling, ports, hangs, and that CI skips no test.
 
 A skipped test has to run somewhere, and that place is CI. There, a test that is skipped or expected to fail counts as
 failed. On a developer's machine, skips work as usual.
@@ -6,6 +6,7 @@ failed. On a developer's machine, skips work as usual.
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import logging
 import os
@@ -69,6 +70,38 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+TIMEOUT_KEY = pytest.StashKey[float]()
+STDERR = os.dup(2)
+"""A copy for stack traces. pytest loads this file while it captures output, so `pytest_configure` renews it."""
+
+
+def pytest_configure() -> None:
+    os.dup2(2, STDERR, inheritable=False)
+
+
+def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> None:
+    item.stash[TIMEOUT_KEY] = settings.timeout
+    _exit_if_hung(item)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_teardown(item: pytest.Item) -> None:
+    _exit_if_hung(item)  # a failure has cancelled all timers
+
+
+def pytest_runtest_logfinish() -> None:
+    faulthandler.cancel_dump_traceback_later()
+
+
+def _exit_if_hung(item: pytest.Item) -> None:
+    """End the process with a stack trace after twice the test's timeout; xdist then names the test.
+
+    The timeout itself only raises an exception, which an event loop swallows if it hits a callback or another task.
+    """
+    if timeout := item.stash.get(TIMEOUT_KEY, 0):
+        faulthandler.dump_traceback_later(2 * timeout, exit=True, file=STDERR)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

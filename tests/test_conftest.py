@@ -1,4 +1,4 @@
-"""The rules in conftest.py: no skipped tests in CI, no dials to fixed ports, and no import of excluded modules."""
+"""The rules in conftest.py: no skips in CI, no hangs, no dials to fixed ports, and no import of excluded modules."""
 
 from __future__ import annotations
 
@@ -62,6 +62,25 @@ def test_skips_and_expected_failures_pass_outside_ci(
     result = run(pytester, SKIPS, ci=False, monkeypatch=monkeypatch)
     assert result.parseoutcomes() == {"skipped": 3, "xfailed": 1, "passed": 1}
     assert result.ret == pytest.ExitCode.OK
+
+
+SWALLOWS_ITS_TIMEOUT = """
+import time, pytest
+
+@pytest.mark.timeout(1)
+def test_hangs():
+    try:
+        time.sleep(20)
+    except BaseException:
+        time.sleep(20)
+"""
+
+
+@pytest.mark.slow
+def test_a_test_that_outlasts_its_timeout_ends_the_process(pytester, monkeypatch):
+    result = run(pytester, SWALLOWS_ITS_TIMEOUT, ci=False, monkeypatch=monkeypatch)
+    assert result.ret == 1
+    result.stderr.fnmatch_lines(["*line 8 in test_hangs"])
 
 
 DIALS_A_FIXED_PORT = """
