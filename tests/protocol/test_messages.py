@@ -23,6 +23,7 @@ RIGHT = {
         "tag": "1",
         "settle": True,
         "last": True,
+        "missing": [["t", NODE, EPOCH, 2]],
     },
     m.RepairedMessage: {"topic": "t", "author": "a", "epoch": "e", "from": 2, "to": 3, "after": ["b", "e", 1]},
     m.FollowsMessage: {"topic": "t", "after": ["b", "e", 1]},

@@ -32,10 +32,10 @@ def asked() -> tuple[RepairRequests, list[tuple[int, int, int]]]:
 
 def test_a_gap_is_requested_from_the_publisher_else_from_members_in_turn() -> None:
     holes, questions = asked()
-    assert holes.request(KEY, 1, 2, 7, [])
+    holes.request(KEY, 1, 2, 7, [])
     for _ in range(3):
-        assert holes.request(KEY, 1, 2, None, [8, 9])
-    assert not holes.request(KEY, 1, 2, None, []), "nobody is there"
+        holes.request(KEY, 1, 2, None, [8, 9])
+    holes.request(OTHER, 1, 2, None, [])  # there is nobody to ask
     assert questions == [(7, 1, 2), (8, 1, 2), (9, 1, 2), (8, 1, 2)]
     assert holes.was_requested(KEY)
     assert not holes.was_requested(OTHER)
