@@ -23,6 +23,7 @@ from broker.protocol.calls.answering import IncomingCalls
 from broker.protocol.calls.caller import OutgoingCalls
 from broker.protocol.calls.table import CallTable
 from broker.protocol.gossip.heartbeat import HeadSchedule
+from broker.protocol.gossip.progress import SwarmProgress
 from broker.protocol.topics.checkpoints import Checkpoints
 from broker.protocol.topics.cursor import AppendOutcome, RepairResult, RingSequence, SequenceHead
 from broker.protocol.topics.publication import Publication, ResumeResult
@@ -101,17 +102,14 @@ def a_buffered_event_is_reported_lost(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ring, "read_range", lazy)
 
 
-def heads_are_ignored(patch: pytest.MonkeyPatch) -> None:
-    """Ignore heads, so that a verdict is complete although the last events of a sequence are missing."""
-    head = Sequences.on_head
+def the_newest_numbers_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    """Ignore how far the hub says that a sequence goes, so that a verdict is complete without its last events."""
+    on_start = Sequences.on_start
 
-    def ignoring(
-        self: Sequences[Any], topic: str, publisher: str, epoch: str, seq: int, now: float, *, baseline: bool = False
-    ) -> None:
-        if baseline or (topic, publisher, epoch) not in self._trackers:
-            head(self, topic, publisher, epoch, seq, now, baseline=baseline)
+    def ignoring(self, topic, publisher, epoch, first, newest, now, **options):
+        return on_start(self, topic, publisher, epoch, first, min(newest, first - 1), now, **options)
 
-    patch.setattr(Sequences, "on_head", ignoring)
+    patch.setattr(Sequences, "on_start", ignoring)
 
 
 def gaps_are_not_listed_as_missing(patch: pytest.MonkeyPatch) -> None:
@@ -191,7 +189,9 @@ def a_response_goes_to_the_wrong_call(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_heads_are_sent(patch: pytest.MonkeyPatch) -> None:
-    """Send no heads, which are the only way to notice that gossip lost the last event of a sequence."""
+    """Take away all that reveals that gossip lost the last event of a sequence."""
+    patch.setattr(watermarks.Watermarks, "broadcast", lambda self, **_: self.checkpoint())
+    patch.setattr(SwarmProgress, "follow", lambda *_, **__: None)
     patch.setattr(HeadSchedule, "on_publish", lambda self, now: None)
     patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now: [])
 
@@ -237,7 +237,7 @@ MUTATIONS: dict[str, Patch] = {
         duplicates_by_content,
         a_lost_range_is_not_reported,
         a_buffered_event_is_reported_lost,
-        heads_are_ignored,
+        the_newest_numbers_are_ignored,
         gaps_are_not_listed_as_missing,
         duplicates_are_counted_as_received,
         the_ring_grows_without_bound,

@@ -24,7 +24,6 @@ from broker.protocol.topics.positions import SequenceStart
 from broker.protocol.topics.publication import Publication
 from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.sequence_table import SequenceTable
-from broker.protocol.topics.tracker import Tracker
 from broker.protocol.topics.verdict import combined_status
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.stream import StreamSender
@@ -36,10 +35,14 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 
 def a_sequence_starts_at_its_first_gossiped_event(patch: pytest.MonkeyPatch) -> None:
-    def first(self: Sequences[Any], key: Any, seq: int, now: float, *, new: bool = False) -> Tracker:
-        return self._track(key, seq, now, heard=seq)
+    receive = Subscription.receive_marked
 
-    patch.setattr(Sequences, "_track_first_seen", first)
+    def receive_marked(self: Subscription, arrival: Any, now: float) -> None:
+        if self.handshake.accepts(arrival.key[0]):
+            self._sequences.begin(*arrival.key, arrival.first, now)
+        receive(self, arrival, now)
+
+    patch.setattr(Subscription, "receive_marked", receive_marked)
 
 
 def the_verdict_ignores_parked_sequences(patch: pytest.MonkeyPatch) -> None:

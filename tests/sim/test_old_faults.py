@@ -38,6 +38,12 @@ def five_publishers(seed: int, profile: NetworkProfile, hub_spec: HubSpec, *faul
 
 
 RARE = {
+    "a_sequence_starts_at_its_first_gossiped_event": lambda seed: five_publishers(
+        seed,
+        NetworkProfile(gossip_loss=0.3),
+        HubSpec(carrier="gossip", gossips=True),
+        *(Action(3.9, "publish", f"s{number}", ("t", 1, 0)) for number in range(2, 7)),
+    ),
     "a_returning_subscriber_hears_only_of_current_publishers": lambda seed: five_publishers(
         seed,
         NetworkProfile(),
