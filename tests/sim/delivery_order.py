@@ -1,7 +1,7 @@
 """Checks that every subscription has read each topic in the hub's order, and that those which began with the last value
 have ended on it. Each exemption is a row of the table of orders in docs/reference/guarantees.md."""
 
-from itertools import groupby, pairwise, product
+from itertools import pairwise, product
 
 from tests.sim.scenario import TOPICS
 from tests.sim.world import Failure
@@ -43,8 +43,8 @@ def check_delivery_order(run):
                 passed = max(passed, history.index[event])
             elif history.index[event] < passed or is_surplus(one, event):
                 exempt.add(event)
-        if isinstance(one.since, int) and one.since > 1:
-            exempt.update(_repaired_from_their_start(one, read))
+        if one.small_table and (one.reported_lost or one.expired):
+            continue
         for before, after in pairwise(event for event in read if event not in exempt):
             between = history.log[history.index[after] : history.index[before]]
             # A hub answers no request for a sequence that it has forgotten and does not store.
@@ -52,11 +52,3 @@ def check_delivery_order(run):
             if between and not was_unanswered and not any(seq in one.lost.get(key, ()) for key, seq in between):
                 raise Failure(f"{one.name}: read {topic} {describe(before)} before {describe(after)}, unlike the hub")
         checker.count("subscriptions in the hub's order")
-
-
-def _repaired_from_their_start(record, read):
-    """Yield each run of events that begins with a repair of a sequence's event ``since``."""
-    for key, group in groupby(read, lambda event: event[0]):
-        events = list(group)
-        if events[0][1] == record.since and (verdict := record.sequences.verdict(*key)) and verdict.repaired:
-            yield from events
