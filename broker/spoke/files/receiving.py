@@ -537,10 +537,13 @@ class Receiver:
             self._watch.expect(goal)
 
     async def _call_installer(self, file: ReceivedFile) -> Failure | Postponement | None:
-        assert self._installer is not None
+        install = self._installer
+        assert install is not None
         began_at = self._now()
+        # A coroutine that a thread returns after a cancellation would never be awaited, and Python warns of that.
+        is_async = inspect.iscoroutinefunction(install) or inspect.iscoroutinefunction(type(install).__call__)
         try:
-            if inspect.isawaitable(result := await asyncio.to_thread(self._installer, file)):
+            if inspect.isawaitable(result := install(file) if is_async else await asyncio.to_thread(install, file)):
                 await result
         except (Exception, SystemExit) as error:
             if isinstance(error, Postpone) and self._may_postpone:
