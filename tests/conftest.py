@@ -21,6 +21,7 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, settings
+from pytest_timeout import is_debugging
 from xdist.scheduler import LoadScopeScheduling
 
 from broker import _gossip_ext as ext
@@ -100,7 +101,7 @@ def _exit_if_hung(item: pytest.Item) -> None:
 
     The timeout itself only raises an exception, which an event loop swallows if it hits a callback or another task.
     """
-    if timeout := item.stash.get(TIMEOUT_KEY, 0):
+    if (timeout := item.stash.get(TIMEOUT_KEY, 0)) and not is_debugging():
         faulthandler.dump_traceback_later(2 * timeout, exit=True, file=STDERR)
 
 
