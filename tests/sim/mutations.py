@@ -32,7 +32,7 @@ from broker.protocol.topics.sequence import Sequences
 from broker.protocol.topics.shared_ring import SharedRing
 from broker.protocol.topics.tracker import Tracker
 
-__all__ = ["CLUSTER_BUGS", "MUTATIONS", "RESUME_BUGS", "STORE_BUGS"]
+__all__ = ["CLUSTER_BUGS", "MUTATIONS", "RESUME_BUGS", "STORE_BUGS", "rely_on_heads"]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 
@@ -188,10 +188,15 @@ def a_response_goes_to_the_wrong_call(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(OutgoingCalls, "on_message", crossed)
 
 
-def no_heads_are_sent(patch: pytest.MonkeyPatch) -> None:
-    """Take away all that reveals that gossip lost the last event of a sequence."""
+def rely_on_heads(patch: pytest.MonkeyPatch) -> None:
+    """Take away watermarks, and the return to the stream of a member that lags. Both would also reveal that gossip
+    has lost the last event of a sequence."""
     patch.setattr(watermarks.Watermarks, "broadcast", lambda self, **_: self.checkpoint())
     patch.setattr(SwarmProgress, "follow", lambda *_, **__: None)
+
+
+def no_heads_are_sent(patch: pytest.MonkeyPatch) -> None:
+    rely_on_heads(patch)
     patch.setattr(HeadSchedule, "on_publish", lambda self, now: None)
     patch.setattr(HeadTimers, "on_event", lambda self, key, seq, now: [])
 

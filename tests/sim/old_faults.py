@@ -16,7 +16,6 @@ from broker.hub.gossip.forwarding import HeadTimers, Key
 from broker.hub.store import shortage
 from broker.hub.topics.state import TopicState
 from broker.hub.topics.watermarks import Watermarks
-from broker.protocol.gossip.progress import SwarmProgress
 from broker.protocol.topics.handshake import Handshake
 from broker.protocol.topics.outbox_queue import OutboxQueue
 from broker.protocol.topics.outbox_window import OutboxWindow
@@ -28,6 +27,7 @@ from broker.protocol.topics.verdict import combined_status
 from broker.spoke.topics.publisher import Publisher
 from broker.spoke.topics.stream import StreamSender
 from broker.spoke.topics.subscription import Subscription
+from tests.sim.mutations import rely_on_heads
 
 __all__ = ["FOUND", "OF_FULL_STORES", "OF_OUTBOXES"]
 
@@ -152,9 +152,7 @@ def heads_are_announced_for_too_few_publishers(patch: pytest.MonkeyPatch) -> Non
         return []
 
     patch.setattr(HeadTimers, "on_event", few)
-    # Watermarks, and a return to the stream for a member that lags, would also reveal the lost events.
-    patch.setattr(Watermarks, "broadcast", lambda self, **_: self.checkpoint())
-    patch.setattr(SwarmProgress, "follow", lambda *_, **__: None)
+    rely_on_heads(patch)
 
 
 FOUND: dict[str, Patch] = {
