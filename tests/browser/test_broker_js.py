@@ -231,8 +231,11 @@ async def test_publishers_keep_the_hubs_order_if_a_resume_is_interrupted(page, s
         """WebSocket = class extends WebSocket {
           set onmessage(take) {
             super.onmessage = take && (one => {
-              if (window.isDeaf && one.data.includes('"tag"')) window.isAnswered = true;
-              if (!(window.isDeaf && one.data.includes('"type":"t.a"'))) take(one);
+              const isAnswer = one.data.includes('"tag"');
+              if (window.isDeaf && isAnswer) window.isAnswered = true;
+              // A watermark that follows an event on the connection says that the event has arrived.
+              const isLost = one.data.includes('"type":"t.a"') || (one.data.includes('"mark"') && !isAnswer);
+              if (!(window.isDeaf && isLost)) take(one);
             });
           }
         }"""

@@ -30,6 +30,7 @@ from tests.spoke.gossip.rig import (
     subscriptions_of,
     swarm_of,
     swarms_of,
+    until_gossiped,
 )
 
 pytestmark = pytest.mark.timeout(180)
@@ -163,9 +164,10 @@ async def test_outgoing_connections_are_bounded_and_each_request_needs_a_proof(
 async def test_a_members_batch_is_trusted_only_for_its_signature() -> None:
     async with swarm_of(2) as (_, (a, b)), reading(b) as rb:
         await publish(a, range(20))
+        await until_gossiped(a, b, 20)
         await rb.expect(range(20))
         epoch = rb.events.verdicts[0].epoch
-        (batch, *_) = swarms_of(a).batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
+        (batch, *_) = swarms_of(b).batches(TOPIC, a.node_id, epoch, 1, 20, 100_000)
         forged = bytearray(batch)
         forged[-1] ^= 1
         assert responder_of(b).accept_batch({"topic": TOPIC, "data": b64encode(forged).decode()}) is None
