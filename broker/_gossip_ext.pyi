@@ -336,7 +336,7 @@ class Endpoint:
             outage_timeout: Seconds of silence after which a hub link counts as dead; None uses ``idle_timeout``. The
                 lower of the two ends' values applies. The link ends after about 6 s if the peer has restarted, or if
                 its port on a private network is closed.
-            metered: Whether to send as little as possible while idle, at the cost of noticing failures later.
+            metered: Whether to keep no spare path through a relay, and to make fewer network reports.
             defer_reports: Whether to choose a home relay and discover the public address only after the first
                 connection, so that they do not compete with its dial on a slow link.
             relay_grounds: The grounds for being admitted at relays that do not list this NodeId
@@ -432,6 +432,7 @@ class Endpoint:
         *,
         new_socket: bool = False,
         hub_link: bool = False,
+        knock: bool = False,
     ) -> None:
         """Start connecting to a peer. The result is returned by :meth:`drain` as OPENED or DIAL_FAILED, with ``token``.
 
@@ -447,6 +448,9 @@ class Endpoint:
         later such dial replaces the new socket and closes its connections with code 1.
 
         ``hub_link`` marks the connection between a spoke and its hub, to which both ends apply ``outage_timeout``.
+
+        With ``knock``, the handshake begins only when a packet of 15 bytes has been answered, at an address or
+        through a relay. That costs a round trip, and saves the kilobytes of dialling a peer that is down.
 
         Raises:
             ValueError: The NodeId or an address is malformed.
@@ -541,11 +545,14 @@ class Endpoint:
         """
 
     def silences(self) -> list[tuple[int, float]]:
-        """Return the id of every hub link on which a keep-alive is overdue, and the whole seconds of its silence.
+        """Return the id of every hub link on which an answer is overdue, and the whole seconds of its silence.
 
-        A link is listed after 3 s, or after 8 s if it is metered. The time is measured once a second, and does not
-        advance while this process is paused.
+        Silence counts from the last packet, but from at most 2 s before the first one that the peer has not answered. A
+        link is listed after 3 s. The time is measured once a second, and does not advance while this process is paused.
         """
+
+    def set_awaited(self, conns: Sequence[int]) -> None:
+        """Probe these hub links whenever they are quiet, and no others. An idle one is otherwise listed 3 s later."""
 
     def progress(self, conn: int) -> tuple[int, int, bool, int, int, int, int, int, float, bool] | None:
         """Return the fields of ``broker.protocol.stall.Progress`` for a connection's stream.
@@ -653,7 +660,8 @@ class Endpoint:
         """Return the endpoint's connection, traffic, relay and gossip counters since it was bound, by name. Below,
         ``x_in/out`` stands for two counters.
 
-        - Connections: accepted, dialled, refused_not_admitted, refused_banned (both include gossip),
+        - Connections: accepted, dialled, dials_turned_away, refused_not_admitted, refused_banned (all three include
+          gossip),
           stream_timeouts, second_streams, connections_opened, connections_closed (both of all protocols).
         - Frames: frames_in/out, bytes_in/out, compression_saved_bytes, bad_frames,
           frame_timeouts, lane_full, wakeups, drained_items.
@@ -848,9 +856,9 @@ class Relay:
     def counters(self) -> dict[str, int]:
         """Return the relay's totals and gauges by name.
 
-        The totals are accepted and refused (connections), cut (NodeIds that are no longer admitted), bytes_in,
-        bytes_out, packets_in, packets_out and packets_dropped (the receiver was not connected; drops at full queues are
-        not counted). The gauges are clients (NodeIds) and connections.
+        The totals are accepted, refused and turned_away (connections), cut (NodeIds that are no longer admitted),
+        bytes_in, bytes_out, packets_in, packets_out and packets_dropped (the receiver was not connected; drops at full
+        queues are not counted). The gauges are clients (NodeIds) and connections.
         """
 
     def failure(self) -> str | None:

@@ -144,7 +144,7 @@ Metered = Annotated[
     typer.Option(
         "--metered",
         envvar="BROKER_METERED",
-        help="Send as little as possible while idle, and join no gossip swarm. Failures are noticed later.",
+        help="For paid traffic: join no gossip swarm, and keep no spare path through a relay.",
     ),
 ]
 DrainTimeout = Annotated[

@@ -96,6 +96,7 @@ class _Dial:
     deadline: float
     may_search: bool
     hub_link: bool
+    knock: bool
     resolved: dict[str, tuple[str, ...]]
     lookups: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     problems: list[DialFinding] = field(default_factory=list)
@@ -156,10 +157,18 @@ class Connector:
         self._conflicts: dict[str, _Conflict] = {}
 
     def dial(
-        self, token: int, ticket: Ticket, timeout: float = 10.0, *, search: bool = True, hub_link: bool = False
+        self,
+        token: int,
+        ticket: Ticket,
+        timeout: float = 10.0,
+        *,
+        search: bool = True,
+        hub_link: bool = False,
+        knock: bool = False,
     ) -> None:
         """Start connecting to a ticket's node. ``token`` must not be negative. Without ``search``, the socket is never
-        replaced. ``hub_link`` marks a connection between a spoke and its hub, which survives an outage.
+        replaced. ``hub_link`` marks a connection between a spoke and its hub, which survives an outage. With
+        ``knock``, such a dial sends a handshake only once something has answered a knock.
 
         Raises:
             ValueError: An address is malformed.
@@ -168,7 +177,7 @@ class Connector:
         now = self._clock.monotonic()
         resolved = {host: last_answer(host) for host in ticket.hosts}
         may_search = search and self._endpoint is not None
-        dial = _Dial(token, ticket, timeout, now + timeout, may_search, hub_link, resolved)
+        dial = _Dial(token, ticket, timeout, now + timeout, may_search, hub_link, knock, resolved)
         conflict = self._conflicts.get(ticket.node_id)
         if conflict is not None and now >= conflict.expires:
             conflict.exclusion = min(2 * conflict.exclusion, MAX_EXCLUSION)
@@ -360,7 +369,14 @@ class Connector:
         relays = list(ticket.relays)
         if self._endpoint is not None and (new_socket or dial.hub_link):
             self._endpoint.dial(
-                token, ticket.node_id, addrs, relays, timeout, new_socket=new_socket, hub_link=dial.hub_link
+                token,
+                ticket.node_id,
+                addrs,
+                relays,
+                timeout,
+                new_socket=new_socket,
+                hub_link=dial.hub_link,
+                knock=dial.knock,
             )
         else:
             self._transport.dial(token, ticket.node_id, addrs, relays, timeout=timeout)

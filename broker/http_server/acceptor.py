@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import select
 import socket
 import sys
@@ -28,19 +29,29 @@ FILE_SHARE: Final = 0.75
 """The share of the limit on open files from which only the next batch of connections is accepted."""
 FIRST_BYTE_SECONDS: Final = 10
 """Seconds for which Linux holds back a connection that has sent nothing, so that it displaces no other."""
+BATCH_SECONDS: Final = 0.25
+"""The time that a batch should take. Its clients are served in step, so a slow one makes all of them time out."""
 RETRY_SECONDS: Final = 1.0
 HANG_UP: Final = getattr(select, "POLLRDHUP", select.POLLHUP)
 
 
 class Acceptor:
-    """Owns bound sockets, and passes their connections to ``serve``, at most ``batch`` at a time."""
+    """Owns bound sockets, and passes their connections to ``serve``, at most ``batch`` at a time.
+    ``on_turned_away`` is called for each client that leaves before its turn."""
 
     def __init__(
-        self, listeners: Sequence[socket.socket], serve: Callable[[socket.socket], Awaitable[object]], batch: int
+        self,
+        listeners: Sequence[socket.socket],
+        serve: Callable[[socket.socket], Awaitable[object]],
+        batch: int,
+        on_turned_away: Callable[[], None] = lambda: None,
     ) -> None:
         self.listeners = listeners
         self._serve = serve
         self._batch = batch
+        self._next_batch = 1
+        self._served_at = -math.inf
+        self._on_turned_away = on_turned_away
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[int, socket.socket] = {}
         """The connections by file descriptor, oldest first."""
@@ -96,13 +107,18 @@ class Acceptor:
     def _serve_batch(self, trigger: int) -> None:
         self._loop.remove_writer(trigger)
         self._trigger = None
-        for number in list(self._waiting)[-self._batch :]:
+        now = self._loop.time()
+        is_quick = now - self._served_at < BATCH_SECONDS
+        self._next_batch = min(self._next_batch + 1, self._batch) if is_quick else max(self._next_batch // 2, 1)
+        self._served_at = now
+        for number in list(self._waiting)[-self._next_batch :]:
             task = asyncio.create_task(self._start(self._take(number)), name="broker-http-accept")
             self._starting.add(task)
             task.add_done_callback(self._starting.discard)
         for number, _ in self._hang_ups.poll(0):
             if not _has_posted(self._waiting[number]):
                 self._take(number).close()
+                self._on_turned_away()
         self._schedule_batch()
 
     def _take(self, number: int) -> socket.socket:

@@ -142,6 +142,7 @@ async def serve_http(
     tls: Certificate | None = None,
     public: Public | None = None,
     bind_advice: str = HTTP_FLAG_ADVICE,
+    on_turned_away: Callable[[], None] = lambda: None,
 ) -> AsyncIterator[str]:
     """Run the HTTP server for the duration of the context, and yield the address that it bound.
 
@@ -156,6 +157,7 @@ async def serve_http(
         tls: The certificate for HTTPS, or None for plain HTTP.
         public: How to treat strangers, or None if the port is only for monitoring.
         bind_advice: What the error tells the user to change if the address cannot be bound.
+        on_turned_away: Called for each client that leaves while its connection waits to be served.
 
     Raises:
         BindError: The address cannot be bound.
@@ -170,7 +172,7 @@ async def serve_http(
     )
     await runner.setup()
     try:
-        acceptor = await _bind(runner, address, tls, bind_advice)
+        acceptor = await _bind(runner, address, tls, bind_advice, on_turned_away)
         tasks = [asyncio.create_task(_close_unused_connections(runner), name="broker-http-idle")]
         tasks += [] if tls is None else [asyncio.create_task(tls.watch(), name="broker-certificate")]
         try:
@@ -231,7 +233,9 @@ async def _close_unused_connections(runner: web.AppRunner) -> None:
         connections.forget_closed()
 
 
-async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, advice: str) -> Acceptor:
+async def _bind(
+    runner: web.AppRunner, address: str, tls: Certificate | None, advice: str, on_turned_away: Callable[[], None]
+) -> Acceptor:
     requests = runner.server
     assert requests is not None
 
@@ -252,7 +256,9 @@ async def _bind(runner: web.AppRunner, address: str, tls: Certificate | None, ad
         with closing(
             await aiofastnet.create_server(loop, requests, *split_address(address), start_serving=False)
         ) as bound:
-            return Acceptor([one.dup() for one in bound.sockets], serve, min(ACCEPT_BATCH, connections.limit // 4))
+            return Acceptor(
+                [one.dup() for one in bound.sockets], serve, min(ACCEPT_BATCH, connections.limit // 4), on_turned_away
+            )
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             problem = "is in use by another program"

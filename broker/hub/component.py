@@ -56,6 +56,14 @@ class Component:
         """Handle a connected spoke that has fallen silent, become absent, or been heard again. ``session.liveness`` is
         its new state. The last case is reported before any message of the spoke is handled."""
 
+    def on_overloaded(self, until: float) -> None:
+        """Handle an overload of the hub, because of which a live spoke may not be back before that monotonic time."""
+
+    def awaited(self) -> Iterable[int]:
+        """Return the connections on whose spokes something depends now, so that their silence must be noticed early.
+        A spoke that has just been sent something need not be listed, because it owes an acknowledgement."""
+        return ()
+
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         """Handle the end of a connection. ``code`` is its close code, or None if it broke."""
 

@@ -53,9 +53,9 @@ class Reading(NamedTuple):
     Attributes:
         progress: The connection's counters, or None while it is not being read.
         is_direct: Whether the path in use bypasses relays.
-        silence: The seconds for which the hub has sent nothing, or 0 if no keep-alive is overdue.
+        silence: The seconds for which the hub has sent nothing, or 0 if no answer is overdue.
         direct_bytes: The bytes received from all peers on direct paths. Only needed during a silence.
-        has_swarm: Whether a gossip swarm would go on without the hub. Only needed during a silence.
+        has_swarm: Whether a gossip swarm would go on without the hub.
         has_other_hubs: Whether the spoke knows another hub.
         has_moved: The result of `Action.LOOK_UP_HUB` if that has just ended, and otherwise None.
         network_is_back: Whether the machine has gained a route since the previous reading.
@@ -168,7 +168,8 @@ class LinkHealth:
         if now < self._next_stall_check or reading.progress is None:
             return []
         self._next_stall_check = now + stall.POLL_INTERVAL - POLL_INTERVAL / 2  # a timer may fire a little early
-        verdict = self._stall.poll(now, reading.progress, is_direct=reading.is_direct)
+        is_idle = not (reading.silence or reading.progress.awaits_acknowledgement)
+        verdict = self._stall.poll(now, reading.progress, is_direct=reading.is_direct, is_idle=is_idle)
         return [] if verdict is None else [Action.PROBE_STALL if verdict == "ask" else STALLED]
 
     def _seek_way(self, now: float, reading: Reading, outage: _Outage) -> list[Effect]:

@@ -12,7 +12,7 @@ class Liveness(IntEnum):
 
     RESPONSIVE = 0
     SILENT = 1
-    """The spoke has missed its keep-alives. New work goes to other spokes."""
+    """The spoke has not answered a packet. New work goes to other spokes."""
     ABSENT = 2
     """The spoke has been silent for ``limits.idle_timeout``, and may well be dead. It keeps its connection, its calls
     and its subscriptions, but whatever other spokes wait for goes on as if it had disconnected."""

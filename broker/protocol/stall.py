@@ -19,7 +19,7 @@ Rules:
    length (gossip_ext/src/net/congestion.rs). After a short outage that is waited for, because calls can still succeed.
    After a long one they would time out first, so once a direct path works again, the check resumes early. It
    then sends a probe in any case, and counts only acknowledged bytes as progress, since one direction may be stuck.
-7. The relay's packets can hide the 2 s of silence that end a direct path. So the check also starts again, after a short
+7. The relay's packets can hide the silence that ends a direct path. So the check also starts again, after a short
    grace period, when a direct path is lost without an outage.
 
 Times are seconds on a monotonic clock; link_health.py polls it as a part of `LinkHealth`.
@@ -37,7 +37,7 @@ MAX_COUNTED_INTERVAL: Final = 2 * POLL_INTERVAL
 """Maximum seconds that the connection stall detector counts between two polls, so that a pause of this process is not
 mistaken for a stall."""
 MIN_OUTAGE: Final = 3.0
-"""Seconds without a packet that count as an outage. A healthy connection receives one about every 2 s."""
+"""Seconds without a packet that count as an outage, if one is due."""
 MAX_OUTAGE_GRACE: Final = 30.0
 """Maximum seconds after an outage in which a connection is not checked for a stall."""
 MAX_SHORT_OUTAGE: Final = 7.0
@@ -121,11 +121,11 @@ class StallDetector:
         """The seconds for which packets have arrived since a write, without an acknowledgement or stream data."""
         return self._unheard or 0.0
 
-    def poll(self, now: float, progress: Progress, *, is_direct: bool = False) -> Effect | None:
+    def poll(self, now: float, progress: Progress, *, is_direct: bool = False, is_idle: bool = False) -> Effect | None:
         """Check the connection for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
 
         Call this every POLL_INTERVAL seconds until it returns ``"leave"``. ``is_direct`` says whether the path in use
-        bypasses relays.
+        bypasses relays, and ``is_idle`` that no packet is due, so that the wait for a keep-alive is no outage.
         """
         then, last = self._last or (now, progress)
         self._last = now, progress
@@ -133,7 +133,7 @@ class StallDetector:
         if self._was_direct and progress.path != last.path:
             self._on_direct_path_lost(in_outage=bool(self._silence) or not flowing)
         self._was_direct = is_direct
-        counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing)
+        counted = self._count_time(min(now - then, MAX_COUNTED_INTERVAL), flowing, is_idle)
         if self._awaits_direct_path and is_direct:  # the check resumes early (rule 6)
             self._grace = min(self._grace, DIRECT_PATH_GRACE)
             self._awaits_direct_path = False
@@ -180,10 +180,12 @@ class StallDetector:
             self._restart_check()  # the hub is slow to answer, but nothing is stuck
         return None
 
-    def _count_time(self, passed: float, flowing: bool) -> float:
+    def _count_time(self, passed: float, flowing: bool, is_idle: bool) -> float:
         """Return the part of ``passed`` seconds that lies neither in an outage nor in the grace period after one."""
         if not flowing:
             self._silence += passed
+            if is_idle:
+                self._silence = min(self._silence, MIN_OUTAGE - POLL_INTERVAL)
         elif self._silence >= MIN_OUTAGE or self._lost_direct_path:
             self._end_outage(self._silence + passed)
             return 0.0

@@ -24,7 +24,7 @@ __all__ = [
 ]
 
 
-OUTAGE_TIMEOUT: Final = 30.0
+OUTAGE_TIMEOUT: Final = 120.0
 """Seconds of silence after which a hub closes a spoke's connection by default. Through a relay, TCP's backoff can
 stretch an outage to twice its length."""
 MAX_OUTAGE_TIMEOUT: Final = 3_600.0

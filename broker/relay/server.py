@@ -66,6 +66,7 @@ GAUGES: Final = {
 COUNTERS: Final = {
     "accepted": "Connections that the relay admitted.",
     "refused": "Connections that the relay refused because their NodeId is not admitted.",
+    "turned_away": "Connections that were closed because the relay had no time for their handshakes.",
     "cut": "NodeIds that were disconnected because they are no longer admitted.",
     # iroh does not count packets dropped because 512 are already queued for the receiver. Those are the remaining
     # difference between packets in and packets out.

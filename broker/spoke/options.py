@@ -30,11 +30,8 @@ class _DefaultTrue(int):
         return "True"
 
 
-METERED_BACKOFF: Final = 600.0
-"""The default of `SpokeOptions.backoff_most` for a metered spoke, in seconds."""
-_BACKOFF_MOST: Final = 30.0
 _GOSSIP: Final = cast(bool, _DefaultTrue(True))
-"""The defaults that ``metered`` changes. They are recognised by identity."""
+"""The default that ``metered`` changes. It is recognised by identity."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,10 +58,10 @@ class SpokeOptions:
             every eighth goes on beside the others for three times as long, and for at least 30 s.
         idle_timeout: Seconds of silence after which the spoke fails over to another hub, and after which a connection
             to another spoke counts as dead. Unless the program sets it, the connection to an only hub survives for as
-            long as that hub allows: 30 s by default. If the program sets it, the lower of the two applies.
-        metered: Whether to send as little as possible while idle, for a link whose traffic is paid for. The spoke then
-            notices failures later, and the defaults of three options change: ``gossip`` and ``direct`` to False, and
-            ``backoff_most`` to 600. `dataclasses.replace` keeps the earlier value of ``gossip``.
+            long as that hub allows: 120 s by default. If the program sets it, the lower of the two applies.
+        metered: Whether the spoke's traffic is paid for. It then keeps no spare path through a relay, and forwards
+            nothing: ``gossip`` and ``direct`` default to False. `dataclasses.replace` keeps the earlier value of
+            ``gossip``.
         backoff_first: The initial reconnect backoff. The n-th attempt waits a random time (full jitter) of up to
             ``min(backoff_first * 2**n, backoff_most)`` seconds, and up to 3 s while the spoke is in a swarm.
         backoff_most: The longest wait between two attempts to reconnect.
@@ -102,7 +99,7 @@ class SpokeOptions:
     idle_timeout: float = _DefaultSeconds(6.0)
     metered: bool = False
     backoff_first: float = 0.2
-    backoff_most: float = _BACKOFF_MOST
+    backoff_most: float = 30.0
     gossip: bool = _GOSSIP
     direct: bool | None = None
     gossip_message_bytes: int | None = None
@@ -116,12 +113,8 @@ class SpokeOptions:
     def __post_init__(self) -> None:
         if self.gossip is _GOSSIP:
             object.__setattr__(self, "gossip", not self.metered)
-        if not self.metered:
-            return
-        if self.direct is None:
+        if self.metered and self.direct is None:
             object.__setattr__(self, "direct", False)
-        if self.backoff_most is _BACKOFF_MOST:
-            object.__setattr__(self, "backoff_most", METERED_BACKOFF)
 
     def message_bytes(self, ticket: Ticket | None) -> int:
         """Return the size limit of gossip messages, in bytes.

@@ -106,8 +106,11 @@ class Transport(Protocol):
         """Return (connection number, queued bytes) for every connection that has unsent data."""
 
     def silences(self) -> list[tuple[int, float]]:
-        """Return (connection number, seconds since its last packet) for every connection that has missed its
-        keep-alives, and is kept open in case its network returns."""
+        """Return (connection number, seconds of silence) for every connection whose answer is overdue, and that is kept
+        open in case its network returns."""
+
+    def set_awaited(self, conns: Sequence[int]) -> None:
+        """Probe these connections whenever they are quiet, and no others, so that their silence is noticed early."""
 
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         """Set which NodeIds may connect. Close the connections of peers that are no longer admitted, and return their

@@ -342,6 +342,9 @@ class BaseTransport(ABC):
     def silences(self) -> list[tuple[int, float]]:
         return []  # WebSocket pings are too rare to tell silence from idleness
 
+    def set_awaited(self, conns: Sequence[int]) -> None:
+        return  # nothing is ever listed as silent
+
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         self._open = open
         self._allow = frozenset(allow)

@@ -105,6 +105,9 @@ class CombinedTransport:
     def silences(self) -> list[tuple[int, float]]:
         return self._iroh.silences() + self._web.silences()
 
+    def set_awaited(self, conns: Sequence[int]) -> None:
+        self._iroh.set_awaited([conn for conn in conns if self._route(conn) is self._iroh])
+
     def admit(self, *, open: bool, allow: Sequence[str], deny: Sequence[str], draining: bool = False) -> list[int]:
         both = self._iroh, self._web
         return [

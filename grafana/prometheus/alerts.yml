@@ -232,6 +232,14 @@ groups:
         annotations:
           summary: "the event loop of {{ $labels.instance }} lost {{ printf \"%.0f\" $value }} second{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} to lag in the last 3 minutes"
           runbook: docs/runbook.md#looplag
+      - alert: HubOverloaded
+        expr: |-
+          increase(broker_overload_seconds_total{broker_scrape=""}[3m]) > 30
+        for: 30s
+        labels: {severity: warn, product: broker}
+        annotations:
+          summary: "hub {{ $labels.instance }} was overloaded for {{ printf \"%.0f\" $value }} second{{ if ne (printf \"%.0f\" $value) \"1\" }}s{{ end }} in the last 3 minutes"
+          runbook: docs/runbook.md#huboverloaded
       - alert: HubMemory
         expr: |-
           (

@@ -105,6 +105,9 @@ class SimEndpoint:
     def set_peer_addresses(self, conn: int, addrs: Sequence[str]) -> None:
         pass
 
+    def set_awaited(self, conns) -> None:
+        pass
+
     def silences(self) -> list[tuple[int, float]]:
         return []
 

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from broker.protocol.timeouts import OUTAGE_TIMEOUT
 from broker.protocol.topics.patterns import Policy
 from broker.protocol.topics.publication import ACK_LISTS
 from broker.protocol.wire import REWIND
@@ -19,6 +18,8 @@ from tests.sim.network import NetworkProfile, Route
 
 __all__ = ["Action", "HubSpec", "Scenario", "SpokeSpec", "SubSpec", "draw"]
 
+OUTAGE_TIMEOUT = 30.0
+"""Seconds after which a silent connection ends: less than by default, so that the drawn outages often outlast it."""
 TOPICS = ("t", "t.a", "t.b", "u")
 PATTERNS = (("t",), ("t.>",), (">",), ("u",), ("t", "t.*"), ("t.a", "u"))
 SINCE = (None, None, "start", 3)

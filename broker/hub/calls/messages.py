@@ -7,7 +7,7 @@ The routing decisions are in protocol/calls/table.py, and the hub's own operatio
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from broker.hub.access.limits import NodeLimits
@@ -156,6 +156,9 @@ class CallRouter(Component):
             elif (request := self._starting.take(session.peer, request_id, now)) is not None:
                 self._route(session, request, now)
         return earliest(self.table.next_deadline(), self._starting.next_deadline())
+
+    def awaited(self) -> Iterable[int]:
+        return self.table.busy_providers()
 
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:
         self.perform(self.table.on_liveness_changed(session.peer, session.liveness, self._clock.monotonic()))

@@ -11,8 +11,9 @@ from collections.abc import Iterator, Sequence
 from itertools import takewhile
 from typing import Any, Final
 
-from broker.hub.component import Component, Scheduler
+from broker.hub.component import Component, Scheduler, earliest
 from broker.hub.gossip.swarms import SwarmManager
+from broker.hub.metrics.metrics import HubMetrics
 from broker.hub.session import Session
 from broker.protocol.gossip.policy import DISTANT_RTT, MIN_SUBSCRIBERS, hub_children
 from broker.protocol.gossip.sites import TRAIN_INTERVAL
@@ -29,12 +30,15 @@ MAX_TURNS: Final = 4
 """The most times that a connection is considered after it has subscribed."""
 MAX_LATENESS: Final = 0.02
 """Seconds by which the hub's timer may be late, before the hub counts as too busy to acknowledge a train promptly."""
+REPORT_INTERVAL: Final = 1.0
+REPORT_BURST: Final = 8
+"""A connection's reports take effect once in that many seconds, after this many at once. Each can rearrange a swarm."""
 
 
 class Trains(Component):
     """Asks the subscribers of popular patterns for trains, one at a time, and passes their figures to the swarms."""
 
-    def __init__(self, swarms: SwarmManager, scheduler: Scheduler) -> None:
+    def __init__(self, swarms: SwarmManager, scheduler: Scheduler, metrics: HubMetrics) -> None:
         self._swarms = swarms
         self._scheduler = scheduler
         self._context = swarms.context
@@ -45,6 +49,12 @@ class Trains(Component):
         self._deferred: dict[int, tuple[float, int]] = {}
         """The connections that get a further turn if they still lack a figure: its time, and their turns left."""
         self._due = -math.inf
+        self._metrics = metrics
+        self._paid_until: dict[int, float] = {}
+        """The time by which each connection has earned the reports that have taken effect."""
+        self._held: dict[int, float] = {}
+        """The newest rate of each connection that has reported too often."""
+        self._release_at = -math.inf
 
     def on_subscribe(self, session: Session, patterns: Sequence[str]) -> None:
         """Queue the subscribers of those patterns whose bursts would probably go by gossip."""
@@ -69,13 +79,17 @@ class Trains(Component):
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         self._waiting.pop(session.peer, None)
         self._deferred.pop(session.peer, None)
+        self._paid_until.pop(session.peer, None)
+        self._held.pop(session.peer, None)
 
     def flush(self, now: float) -> float | None:
-        if self._waiting:
-            return self._due
-        return next((due for due, _ in self._deferred.values()), None)
+        turn = self._due if self._waiting else next((due for due, _ in self._deferred.values()), None)
+        return earliest(turn, self._release_at if self._held else None)
 
     def tick(self, now: float) -> None:
+        if now >= self._release_at:
+            while self._held:
+                self._apply(*self._held.popitem(), now)
         for peer, (_, turns) in list(takewhile(lambda entry: entry[1][0] <= now, self._deferred.items())):
             del self._deferred[peer]
             self._queue(peer, turns, now)
@@ -121,6 +135,21 @@ class Trains(Component):
     def _on_report(self, session: Session, detail: Any) -> None:
         """Handle ``hub.uplink``: a spoke's estimate of its uplink."""
         rate = UplinkMessage.read(detail).rate
-        if rate and session.peer in self._peers.sessions:
+        if not rate or session.peer not in self._peers.sessions:
+            return
+        now = self._context.clock.monotonic()
+        if session.peer in self._held:
+            self._metrics.record_limit("uplink_reports")
+        elif self._paid_until.get(session.peer, now) <= now + (REPORT_BURST - 1) * REPORT_INTERVAL:
+            self._apply(session.peer, rate, now)
+            return
+        elif not self._held:
+            self._release_at = now + REPORT_INTERVAL
+        self._held[session.peer] = rate
+
+    def _apply(self, peer: int, rate: float, now: float) -> None:
+        if (session := self._peers.sessions.get(peer)) is not None:
+            paid_until = max(self._paid_until.get(peer, now), now) + REPORT_INTERVAL
+            self._paid_until[peer] = min(paid_until, now + REPORT_BURST * REPORT_INTERVAL)
             self._peers.uplinks.on_report(session.node_id, rate)
-            self._context.on_uplink_changed(session.peer)
+            self._context.on_uplink_changed(peer)

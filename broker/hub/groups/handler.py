@@ -4,6 +4,7 @@ administrators change it."""
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -87,6 +88,9 @@ class GroupHandler(Component):
     def on_disconnected(self, session: Session, code: int | None, reason: str) -> None:
         if (connection := self._connections.pop(session.peer, None)) is not None:
             self._groups.on_member_disconnected(connection)
+
+    def awaited(self) -> Iterable[int]:
+        return self._connections
 
     def on_liveness_changed(self, session: Session, before: Liveness) -> None:
         """Treat the members of an absent spoke as disconnected, and make them join again when it is heard."""

@@ -77,6 +77,8 @@ class Web(Collector):
             "refused web clients for more than %d reasons; no more are logged for %d s, but broker_refused_total "
             "counts them"
         )
+        self.turned_away = 0
+        """The clients that have left before the hub had time for their connections."""
         self._http = config.http
         self._metrics_http = config.metrics.http
         self.address: str | None = None
@@ -101,7 +103,14 @@ class Web(Collector):
         Raises:
             BindError: An address cannot be bound.
         """
-        port = partial(serve_http, failure=failure, not_ready=not_ready, status=status, ready_details=ready_details)
+        port = partial(
+            serve_http,
+            failure=failure,
+            not_ready=not_ready,
+            status=status,
+            ready_details=ready_details,
+            on_turned_away=self._count_turned_away,
+        )
         registry = self._metrics.registry
         shared = self._metrics_http is None
         async with AsyncExitStack() as stack:
@@ -154,6 +163,9 @@ class Web(Collector):
         return (
             HubUrl.parse(self.origins(bound)[len(self._config.origins)]).websocket_url if self._config.enabled else None
         )
+
+    def _count_turned_away(self) -> None:
+        self.turned_away += 1
 
     def collect(self) -> Iterator[Metric]:
         text = "WebSockets that have not logged in yet."

@@ -57,6 +57,7 @@ Limit = Literal[
     "guests", "http_requests", "http_sequences", "http_waits", "hub_connections", "line", "log_bytes",
     "offline_subscribers", "operations", "places", "presence", "publish_rate", "queued_bytes", "receipt_positions",
     "repairs", "report_backlog", "reports", "scrape_targets", "subscriptions", "swarm_authors", "swarms", "topics",
+    "uplink_reports",
 ]  # fmt: skip
 """The names of the limits that ``broker_limited_total`` counts."""
 

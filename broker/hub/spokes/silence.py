@@ -2,7 +2,9 @@
 
 A spoke's connection outlasts a network outage, so the hub cannot tell an outage from a dead machine until the
 connection times out. Meanwhile the session goes through the stages of protocol/liveness.py, and each component decides
-what a stage means for its feature. An absent spoke is disconnected early if it has restarted, or if the hub drains.
+what a stage means for its feature. Silence does not count while the hub is overloaded.
+
+An absent spoke is disconnected early if it has restarted, or if the hub drains.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from broker.hub.component import Component
 from broker.hub.session import Session
 from broker.hub.sessions import Sessions
 from broker.protocol.liveness import Liveness
+from broker.protocol.overload import Overload
 from broker.runtime.clock import Clock
 from broker.transport import Transport
 
@@ -27,6 +30,10 @@ log = logging.getLogger("broker.hub")
 
 POLL_INTERVAL: Final = 0.25
 """Seconds between two requests to the transport for its silent connections."""
+UPDATE_INTERVAL: Final = 1.0
+"""Seconds between two updates of the connections that the transport probes."""
+SILENT_AFTER: Final = 3.0
+"""The shortest silence that the transport reports."""
 RESOLUTION: Final = 1.0
 """Seconds by which the transport may understate a silence."""
 
@@ -35,6 +42,8 @@ class SilenceWatch(Component, Collector):
     """The hub component that sets each session's ``liveness``, and exposes ``broker_spokes_silent``.
 
     Args:
+        overload: Knows when the hub was overloaded.
+        awaited: Returns the connections whose silence must be noticed early.
         absent_after: Seconds of silence after which a spoke is absent.
         is_draining: Returns whether the hub is waiting for its work to end, in order to stop.
         on_changed: Called with a session whose liveness has changed, and its previous liveness.
@@ -45,7 +54,9 @@ class SilenceWatch(Component, Collector):
         transport: Transport,
         sessions: Sessions,
         clock: Clock,
+        overload: Overload,
         *,
+        awaited: Callable[[], set[int]],
         absent_after: float,
         is_draining: Callable[[], bool],
         on_changed: Callable[[Session, Liveness], None],
@@ -53,11 +64,14 @@ class SilenceWatch(Component, Collector):
         self._transport = transport
         self._sessions = sessions
         self._clock = clock
+        self._overload = overload
+        self._awaited = awaited
+        self._last_awaited: set[int] = set()
         self._absent_after = absent_after
         self._is_draining = is_draining
         self._on_changed = on_changed
         self._silent: dict[int, Session] = {}
-        self._next_poll = 0.0
+        self._next_poll = self._next_update = 0.0
         self._may_have_restarts = False
         """Whether a spoke has registered or become absent since the last search for restarted spokes."""
 
@@ -83,6 +97,13 @@ class SilenceWatch(Component, Collector):
 
     def tick(self, now: float) -> None:
         self._next_poll = now + POLL_INTERVAL
+        if now >= self._next_update:
+            self._next_update = now + UPDATE_INTERVAL
+            # Probes double the cost of an idle spoke, and little is gained by them while wills are postponed.
+            awaited = set() if now < self._overload.postpones_until else self._awaited()
+            if awaited != self._last_awaited:
+                self._last_awaited = awaited
+                self._transport.set_awaited(list(awaited))
         silences = dict(self._transport.silences())
         for session in [one for one in self._silent.values() if one.peer not in silences and not one.closing]:
             if self._transport.stats(session.peer) is not None:  # otherwise its end is about to be reported
@@ -101,14 +122,19 @@ class SilenceWatch(Component, Collector):
         return max(self._next_poll, now) if self._sessions else None
 
     def _on_silent(self, session: Session, seconds: float, now: float) -> None:
+        counted = self._overload.counted(seconds, now)
+        if counted < SILENT_AFTER:
+            return
         if session.silent_since is None:
             self._silent[session.peer] = session
             session.silent_since = now - seconds
-        if seconds >= self._absent_after and session.liveness is not Liveness.ABSENT:
+        if session.liveness is Liveness.ABSENT:
+            return
+        if counted >= self._absent_after:
             log.info("spoke %s has sent nothing for %.0f s; its connection stays open for now", session.label, seconds)
             session.absent_since = now
             self._may_have_restarts = True
-        self._set(session, Liveness.ABSENT if seconds >= self._absent_after else Liveness.SILENT)
+        self._set(session, Liveness.ABSENT if counted >= self._absent_after else Liveness.SILENT)
 
     def _set(self, session: Session, liveness: Liveness) -> None:
         before = session.liveness
@@ -142,8 +168,8 @@ class SilenceWatch(Component, Collector):
     def collect(self) -> Iterator[Metric]:
         yield GaugeMetricFamily(
             "broker_spokes_silent",
-            "Connected spokes from which no packet has arrived for 3 s or more, because of a network outage or because "
-            "they are dead. They count in broker_spokes_connected until their connection times out.",
+            "Connected spokes whose answer is overdue, because of a network outage or because they are dead. "
+            "They count in broker_spokes_connected until their connection times out.",
             value=len(self._silent),
         )
 

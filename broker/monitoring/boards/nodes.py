@@ -174,6 +174,7 @@ NODES: Final = Board(
                 queries={
                     "accepted": sum_rate("broker_relay_server_accepted_total"),
                     "refused": sum_rate("broker_relay_server_refused_total"),
+                    "turned away": sum_rate("broker_relay_server_turned_away_total"),
                     "revoked": sum_rate("broker_relay_server_cut_total"),
                     "packets for absent clients": sum_rate("broker_relay_server_packets_dropped_total"),
                     "packets for slow clients": (
@@ -215,6 +216,19 @@ NODES: Final = Board(
                 stacked=True,
                 queries=sum_by("broker_quic_connections", "job", "alpn", "path"),
                 text="Open QUIC connections. Each is counted at both of its ends.",
+            ),
+            Panel(
+                title="Overloaded hubs",
+                unit="percentunit",
+                warn=0.1,
+                queries=rate_by("broker_overload_seconds_total", "instance"),
+                text="The share of the time in which a hub did not keep up with its socket, or turned dials away.",
+            ),
+            Panel(
+                title="Dials turned away",
+                unit="cps",
+                queries=rate_by("broker_dials_turned_away_total", "instance"),
+                text="Dials for whose handshakes a hub had no time. Their spokes try again.",
             ),
             Panel(
                 title="Dropped by the kernel",

@@ -185,6 +185,10 @@ class CallTable:
         spoke = self._peers.get(peer)
         return len(spoke.legs) if spoke else 0
 
+    def busy_providers(self) -> list[Peer]:
+        """Return the peers that have unfinished requests."""
+        return [peer for peer, one in self._peers.items() if one.legs and peer != HUB] if self.legs else []
+
     def outgoing_legs(self, peer: Peer) -> int:
         """Return the number of unfinished requests that the hub has forwarded to providers for this peer's calls.
 

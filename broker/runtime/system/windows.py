@@ -426,7 +426,11 @@ class Acceptor:
     """The counterpart of http_server/acceptor.py. It serves connections in the order of their arrival."""
 
     def __init__(
-        self, listeners: Sequence[socket.socket], serve: Callable[[socket.socket], Awaitable[object]], batch: int
+        self,
+        listeners: Sequence[socket.socket],
+        serve: Callable[[socket.socket], Awaitable[object]],
+        batch: int,
+        on_turned_away: Callable[[], None] = lambda: None,
     ) -> None:
         self.listeners = listeners
         self._serve = serve

@@ -4,6 +4,9 @@ Dials overlap. The loop moves on from a hub that does not answer soon, but that 
 failover and a quick failover cuts off no slow handshake. The first connection that opens ends all other dials. The loop
 does not wait at all for hubs that the cluster no longer lists, since most of them are gone for good.
 
+A handshake that nobody answers costs about 10 kB. So only a hub's first dial in an outage, and few later ones, are
+*blind*. The others *knock* first, with 15 bytes, and begin the handshake when that is answered.
+
 With a cluster ticket, a `MemberSearch` runs beside the loop, and replaces the hubs that it dials.
 """
 
@@ -52,6 +55,10 @@ LONG_DIAL_TIMEOUT: Final = 30.0
 """The least seconds that a long dial lasts. It gets through a link that is too slow for ``dial_timeout``."""
 LONG_DIAL_INTERVAL: Final = 8
 """A hub's second dial in an outage is a long one, and then one in this many, since each costs traffic."""
+MIN_BLIND_INTERVAL: Final = 120.0
+MAX_BLIND_INTERVAL: Final = 600.0
+"""Seconds between two blind dials of a hub, which doubles from the first to the second. They get through a network that
+drops only knocks."""
 REPORT_TIMEOUT: Final = 10.0
 """Seconds beyond a dial's timeout within which its result must be reported."""
 MAX_SWARM_BACKOFF: Final = 3.0
@@ -170,6 +177,8 @@ class HubDialler:
         """The dials in progress, by token."""
         self._dial_counts = Counter[str]()
         """How often each hub has been dialled in this outage."""
+        self._blind_dials: dict[str, tuple[float, float]] = {}
+        """When each hub was last dialled blind in this outage, and the seconds until that is due again."""
         self._replaced: set[str] = set()
         """The hubs at whose address another node has answered in this outage."""
         self._abandoned_at = self._hurried_until = -math.inf
@@ -296,6 +305,7 @@ class HubDialler:
                 await asyncio.sleep(self._restart_delay)
                 self._cancel_dials()
                 self._dial_counts.clear()
+                self._blind_dials.clear()
                 self._restart_delay = None
                 attempt = 0
                 tried = set()
@@ -383,8 +393,9 @@ class HubDialler:
             try:
                 limit = max(LONG_DIAL_TIMEOUT, 3 * timeout) if is_long else timeout
                 ticket = with_relays(ticket, link.options.relays)
+                knock = not self._goes_blind(ticket.node_id, now)
                 # A hub's successor often has its address, and a search would interrupt the other dials.
-                link.connector.dial(token, ticket, limit, search=is_listed or is_long, hub_link=True)
+                link.connector.dial(token, ticket, limit, search=is_listed or is_long, hub_link=True, knock=knock)
             except ValueError as error:
                 self._fail(Unreachable(f"the ticket cannot be dialled: {error}"))
                 return
@@ -396,6 +407,13 @@ class HubDialler:
             await self._wait_for_dial(token, seconds)
         if link.conn is None and token not in self._dials and ticket.node_id in link.hubs:
             self._log_failure()  # the connection has opened and closed within one batch
+
+    def _goes_blind(self, node_id: str, now: float) -> bool:
+        """Return whether the dial of a hub that begins now is a blind one, and record that."""
+        last, interval = self._blind_dials.get(node_id, (-math.inf, MIN_BLIND_INTERVAL / 2))
+        if is_due := now >= last + interval:
+            self._blind_dials[node_id] = now, min(2 * interval, MAX_BLIND_INTERVAL)
+        return is_due
 
     async def _wait_for_dial(self, token: int, seconds: float) -> None:
         """Wait for at most ``seconds`` for the result of a dial, and for less if it has failed at every address.
@@ -479,6 +497,7 @@ class HubDialler:
     def _stop_dialling(self) -> None:
         self._cancel_dials()
         self._dial_counts.clear()
+        self._blind_dials.clear()
         self._replaced.clear()
         self._restart_delay = None
         if self._watch is not None:

@@ -35,6 +35,7 @@ class HealthWatch(Component):
             is full.
         on_silent: Called at the start of each silence.
         has_swarm: Returns whether a gossip swarm would go on without the hub.
+        has_groups: Returns whether the spoke is in a consumer group.
     """
 
     def __init__(
@@ -44,11 +45,13 @@ class HealthWatch(Component):
         *,
         on_silent: Callable[[], None],
         has_swarm: Callable[[], bool],
+        has_groups: Callable[[], bool],
     ) -> None:
         self._link = link
         self._probe = probe
         self._on_silent = on_silent
         self._has_swarm = has_swarm
+        self._has_groups = has_groups
         self._alarm = Alarm(link.clock, lambda: self._poll(link.clock.monotonic()))
         self._health: LinkHealth | None = None
         self._pending: dict[Action, asyncio.Future[Any] | None] = {}
@@ -117,6 +120,9 @@ class HealthWatch(Component):
         endpoint = self._link.endpoint
         assert endpoint is not None
         assert link.conn is not None
+        has_swarm = self._has_swarm()
+        is_awaited = has_swarm or link.hubs.may_have_other_hubs or self._has_groups()
+        endpoint.set_awaited([link.conn] if is_awaited else [])
         silence = dict(endpoint.silences()).get(link.conn, 0.0)
         counters = endpoint.progress(link.conn)
         trial = self._pending.get(Action.SEEK_WAY)
@@ -131,7 +137,7 @@ class HealthWatch(Component):
             is_direct=(stats := link.stats()) is not None and stats.path == "direct",
             silence=silence,
             direct_bytes=endpoint.counters()["direct_bytes_in"] if silence else 0,
-            has_swarm=silence > 0 and self._has_swarm(),
+            has_swarm=has_swarm,
             has_other_hubs=link.hubs.may_have_other_hubs,
             has_moved=has_moved,
             network_is_back=is_back,

@@ -15,6 +15,7 @@ use crate::net::open::FramedHandler;
 use crate::net::quic::Profile;
 use crate::net::router::Router;
 use crate::net::sockets::Socket;
+use crate::runtime::pacing::Waiting;
 use crate::runtime::panics::PanicWatch;
 
 /// The longest time that an incoming handshake may take, however slowly it advances.
@@ -63,15 +64,26 @@ pub fn start(
 }
 
 async fn run(socket: iroh::Endpoint, routes: Option<Arc<Routes>>) {
+    let Some(routes) = routes else {
+        while let Some(incoming) = socket.accept().await {
+            incoming.refuse();
+        }
+        return;
+    };
     let mut handlers = JoinSet::new(); // dropping it ends them
+    let mut waiting = Waiting::<Incoming>::default();
     loop {
+        while let Some(incoming) = waiting.pop_overdue() {
+            routes.framed.core.counters.dials_turned_away.inc();
+            incoming.ignore(); // a refusal would end the dial
+        }
         tokio::select! {
             biased;
             Some(_) = handlers.join_next() => {}
-            incoming = socket.accept() => match (incoming, &routes) {
-                (Some(incoming), Some(routes)) => drop(handlers.spawn(routes.clone().serve(incoming))),
-                (Some(incoming), None) => incoming.refuse(),
-                (None, _) => return,
+            incoming = waiting.next() => drop(handlers.spawn(routes.clone().serve(incoming))),
+            incoming = socket.accept() => match incoming {
+                Some(incoming) => waiting.push(incoming),
+                None => return,
             },
         }
     }

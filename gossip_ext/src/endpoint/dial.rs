@@ -1,5 +1,6 @@
 //! Dials outgoing `alkhub/1` connections and explains why a dial failed.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use iroh::EndpointAddr;
 use iroh::endpoint::{
     ConnectError, ConnectWithOptsError, ConnectingError, ConnectionError, TransportErrorCode,
 };
+use n0_future::StreamExt;
 use noq_proto::TransportError;
 
 use crate::endpoint::findings::Watch;
@@ -22,13 +24,18 @@ use crate::wire::frame::Decoder;
 /// The kind of a failure, the peer's close code, and the findings.
 type Failure = (&'static str, Option<u64>, Vec<Finding>);
 
-/// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox.
+/// The pauses between the knocks of one dial. The third leaves a dial of 10 s the time for its handshake.
+const KNOCK_PAUSES: [u64; 5] = [2, 4, 6, 6, 6];
+
+/// Dials a peer and puts `OPENED` or `DIAL_FAILED` into the inbox. With `knock`, the handshake begins only when the peer
+/// has answered a knock.
 pub async fn dial(
     state: Arc<EndpointState>,
     token: i64,
     addr: EndpointAddr,
     limit: Duration,
     profile: Profile,
+    knock: bool,
 ) {
     let core = &state.core;
     let target = describe(&addr);
@@ -38,6 +45,9 @@ pub async fn dial(
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
     let connected = tokio::time::timeout(limit, async {
+        if knock {
+            wait_until_running(&state, &socket.iroh, &addr).await;
+        }
         let handshake = Handshake {
             socket: &socket.iroh,
             drain: &socket.drain,
@@ -83,6 +93,31 @@ pub async fn dial(
         code,
         findings,
     });
+}
+
+/// Returns when a peer answers a knock, at the given addresses or at those that a lookup finds. It also returns if a
+/// relay turns the knocks away, since only a handshake can tell more then.
+async fn wait_until_running(state: &EndpointState, socket: &iroh::Endpoint, addr: &EndpointAddr) {
+    let knock = async |addr: EndpointAddr| {
+        let pauses = KNOCK_PAUSES.map(Duration::from_secs);
+        state.knocker.wait_for(&addr, pauses).await;
+    };
+    let looked_up = async {
+        let mut found = EndpointAddr::new(addr.id);
+        if let Ok(services) = socket.address_lookup() {
+            let mut results = pin!(services.resolve(addr.id));
+            while let Some(result) = results.next().await {
+                if let Ok(Ok(item)) = result {
+                    let addrs = state
+                        .with_current_relay_urls(item.into_endpoint_addr())
+                        .addrs;
+                    found.addrs.extend(&addrs - &addr.addrs);
+                }
+            }
+        }
+        knock(found).await;
+    };
+    n0_future::future::or(knock(addr.clone()), looked_up).await;
 }
 
 fn describe(addr: &EndpointAddr) -> String {

@@ -5,6 +5,7 @@ pub mod dial;
 pub mod factory;
 pub mod faults;
 pub mod findings;
+pub mod knocker;
 pub mod lifecycle;
 pub mod liveness;
 pub mod rebuild;

@@ -18,7 +18,7 @@ use crate::wire::alpn::{FRAMED_ALPN, GOSSIP_ALPN};
 /// The settings for each kind of incoming connection. All sockets of an endpoint share them.
 #[derive(Debug)]
 pub struct ServerConfigs {
-    framed: [(Profile, Arc<ServerConfig>); 3],
+    framed: [(Profile, Arc<ServerConfig>); 2],
     other: Arc<ServerConfig>,
 }
 
@@ -40,7 +40,7 @@ impl ServerConfigs {
             Arc::new(builder.set_transport_config(transport).build())
         };
         let (timeouts, meter) = (&settings.options.timeouts, &settings.options.meter);
-        let framed = [Profile::Peer, Profile::HubLink, Profile::MeteredHubLink].map(|profile| {
+        let framed = [Profile::Peer, Profile::HubLink].map(|profile| {
             let transport = timeouts.transport(profile, meter);
             (profile, config(&[FRAMED_ALPN], transport))
         });

@@ -6,6 +6,7 @@ use iroh::EndpointAddr;
 
 use crate::endpoint::factory::SocketFactory;
 use crate::endpoint::findings::Dials;
+use crate::endpoint::knocker::Knocker;
 use crate::endpoint::server_configs::ServerConfigs;
 use crate::gossip::overlay::Gossip;
 use crate::net::core::Core;
@@ -26,6 +27,8 @@ pub struct EndpointState {
     pub relays: Option<Arc<Relays>>,
     /// What is known about the dials in progress.
     pub dials: Dials,
+    /// Asks whether peers are running.
+    pub knocker: Arc<Knocker>,
     /// `None` if gossip is disabled, and after close, because it holds a socket.
     gossip: Mutex<Option<Arc<Gossip>>>,
 }
@@ -39,7 +42,9 @@ impl EndpointState {
         relays: Option<Arc<Relays>>,
         gossip: Option<Arc<Gossip>>,
     ) -> Self {
+        let prober = relays.as_ref().map(|relays| relays.prober().clone());
         Self {
+            knocker: Arc::new(Knocker::new(&factory.settings.bind, prober)),
             core,
             factory,
             server_configs,
@@ -70,6 +75,7 @@ impl EndpointState {
         self.release_gossip();
         self.core.sockets.release();
         self.factory.release();
+        self.knocker.release();
     }
 
     /// Rewrites the relay URLs of an address to those under which iroh currently knows the relays.

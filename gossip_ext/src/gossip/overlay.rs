@@ -25,7 +25,7 @@ use crate::gossip::node::{Host, Node};
 use crate::gossip::swarm::SwarmState;
 use crate::net::admission::Admission;
 use crate::net::gossip_peers::PeerConnection;
-use crate::net::heartbeat;
+use crate::net::heartbeat::{self, Pace};
 use crate::net::paths;
 use crate::net::quic::RECEIVE_WINDOW;
 use crate::net::receive_window::ReceiveWindow;
@@ -207,7 +207,9 @@ impl Gossip {
             let connecting = socket.iroh.connect(self.address(peer), GOSSIP_ALPN);
             let connection = socket.drain.until_released(connecting).await?;
             let window = ReceiveWindow::new(RECEIVE_WINDOW);
-            connection.ok().inspect(|one| heartbeat::start(one, window))
+            connection
+                .ok()
+                .inspect(|one| heartbeat::start(one, Pace::PEER, window))
         };
         if let Ok(Some(connection)) = timeout(DIAL_TIMEOUT, connecting).await
             && self.adopt(connection).await

@@ -15,7 +15,8 @@
 //! A direct path that opens before the relay has recovered does more harm. QUIC resends what was lost on the previous
 //! direct path three probe timeouts after the peer's PATH_ABANDON frame, which is waiting in the relay's TCP. On the
 //! new path, an acknowledgement for the old one overtakes that frame and inflates the timeout: the stream then stands
-//! still for over three times the outage. So the dialler sends nothing on such a path until an older one works again.
+//! still for over three times the outage. So the dialler sends nothing on such a path until an older one works again,
+//! which the acknowledgement of an old packet does not show: TCP recovers in each direction on its own.
 //!
 //! A relay closes a TCP connection that an outage has blocked, and then both ends' windows are full of lost packets.
 //! QUIC's probes would find that out, but they come ever more rarely. So a hub link's keep-alives then pass the window.
@@ -29,7 +30,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use iroh::endpoint::{Controller, ControllerFactory, ControllerMetrics, RttEstimator};
+use iroh::endpoint::{
+    Connection, Controller, ControllerFactory, ControllerMetrics, PathId, RttEstimator,
+};
 use noq_proto::congestion::CubicConfig;
 
 use crate::runtime::lock;
@@ -42,9 +45,12 @@ use crate::wire::queue::{Ceiling, Crowd, LOCAL_RTT, Outage, RandomLoss, Spacing}
 const INFLATED_RTT_FACTOR: u32 = 4;
 const MIN_INFLATED_RTT: Duration = Duration::from_secs(1);
 
-/// The times since a connection's last acknowledgement in which a new path is held back. Before them nothing is
+/// The ages of a connection's newest acknowledged packet at which a new path is held back. Before them nothing is
 /// inflated by much, and after them the relay is presumed dead.
 const HOLD_AFTER: Range<Duration> = Duration::from_secs(3)..Duration::from_secs(20);
+
+/// The time after a connection's last acknowledged packet by which the dialler has abandoned a dead direct path.
+const ABANDONED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The time for which a peer may delay an acknowledgement (QUIC's default).
 const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
@@ -82,8 +88,38 @@ pub fn acknowledged_bytes() -> u64 {
 #[derive(Debug, Default, Clone)]
 struct Acks {
     last: Option<Instant>,
+    /// When the newest packet that is acknowledged was sent.
+    newest_sent: Option<Instant>,
     /// The number of paths that have had one. With fewer than two, no path can have been abandoned for a relay.
     paths: usize,
+    /// The number of a path that must send nothing, and until when.
+    held: Option<(u64, Instant)>,
+}
+
+/// Access to the controller of one path of a connection that [`RecoveringCubic::holding_new_paths`] serves.
+#[derive(Debug)]
+pub struct PathControl {
+    acks: Shared<Acks>,
+    path: u64,
+}
+
+impl PathControl {
+    /// Returns the control of a path, or `None` if the path is gone or the connection has another factory.
+    pub fn of(connection: &Connection, path: PathId) -> Option<Self> {
+        let copy = connection.congestion_state(path)?.into_any();
+        let Recovering { acks, path, .. } = *copy.downcast().ok()?;
+        Some(Self { acks: acks?, path })
+    }
+
+    /// Returns when the connection last received an acknowledgement, for any path.
+    pub fn last_ack(&self) -> Option<Instant> {
+        self.acks.lock().last
+    }
+
+    /// Keeps the path from sending anything but acknowledgements until then.
+    pub fn hold_until(&self, until: Instant) {
+        self.acks.lock().held = Some((self.path, until));
+    }
 }
 
 /// State that the controllers of several paths share.
@@ -155,18 +191,22 @@ impl RecoveringCubic {
 impl ControllerFactory for RecoveringCubic {
     fn build(self: Arc<Self>, now: Instant, current_mtu: u16) -> Box<dyn Controller> {
         Place::Handshake.pass();
-        let held_since = self.acks.as_ref().and_then(|acks| {
+        let hold = self.acks.as_ref().and_then(|acks| {
             let acks = acks.lock();
             let is_outage =
-                |last: &Instant| HOLD_AFTER.contains(&now.saturating_duration_since(*last));
-            acks.last.filter(|last| acks.paths > 1 && is_outage(last))
+                |sent: &Instant| HOLD_AFTER.contains(&now.saturating_duration_since(*sent));
+            let sent = (acks.newest_sent).filter(|sent| acks.paths > 1 && is_outage(sent))?;
+            Some(Hold {
+                proof_from: now.min(sent + ABANDONED_WITHIN),
+                until: sent + HOLD_AFTER.end,
+            })
         });
         Box::new(Recovering {
             inner: self.config.clone().build(now, current_mtu),
             config: self.config.clone(),
             acks: self.acks.clone(),
             has_ack: false,
-            held_since,
+            hold,
             mtu: current_mtu,
             period: None,
             is_ack_late: false,
@@ -190,6 +230,14 @@ impl ControllerFactory for RecoveringCubic {
             path: NEXT_PATH.fetch_add(1, Ordering::Relaxed),
         })
     }
+}
+
+/// What a path that has opened during an outage waits for.
+#[derive(Debug, Clone, Copy)]
+struct Hold {
+    /// The acknowledgement of a packet that was sent from then on shows that the peer has the PATH_ABANDON frame.
+    proof_from: Instant,
+    until: Instant,
 }
 
 /// A controller that overrides `inner` only while round trips are inflated or the link is full.
@@ -221,8 +269,7 @@ struct Recovering {
     mtu: u16,
     acks: Option<Shared<Acks>>,
     has_ack: bool,
-    /// For a path that opened during an outage, the time of the connection's last acknowledgement before it.
-    held_since: Option<Instant>,
+    hold: Option<Hold>,
     meter: Option<SharedMeter>,
     leads_to_hub: bool,
     /// The number by which the meter tells this path from others.
@@ -274,12 +321,13 @@ impl Recovering {
     }
 
     fn is_held(&self) -> bool {
-        match (self.held_since, &self.acks) {
-            (Some(since), Some(acks)) => {
-                acks.lock().last == Some(since) && since.elapsed() < HOLD_AFTER.end
-            }
-            _ => false,
-        }
+        let Some(acks) = self.acks.as_ref().map(Shared::lock) else {
+            return false;
+        };
+        let is_new =
+            |hold: Hold| acks.newest_sent < Some(hold.proof_from) && Instant::now() < hold.until;
+        let is_told = |(path, until)| path == self.path && Instant::now() < until;
+        self.hold.is_some_and(is_new) || acks.held.is_some_and(is_told)
     }
 }
 
@@ -390,8 +438,9 @@ impl Controller for Recovering {
         if let Some(acks) = &self.acks {
             let mut acks = acks.lock();
             acks.last = Some(now);
+            acks.newest_sent = acks.newest_sent.max(Some(self.newest_acknowledged));
             acks.paths += usize::from(!self.has_ack);
-            (self.has_ack, self.held_since) = (true, None);
+            (self.has_ack, self.hold) = (true, None);
         }
         self.min_window = match self.is_ack_late {
             true => in_flight + u64::from(self.mtu),

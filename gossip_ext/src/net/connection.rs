@@ -23,6 +23,7 @@ use crate::runtime::lock;
 use crate::runtime::writers::{self, Writer};
 use crate::wire::close::{self, Close, CloseInfo};
 use crate::wire::outbox::{Outbox, Push, SharedFrames};
+use crate::wire::silence::Silence;
 use crate::wire::window::FILE_WINDOW_BYTES;
 
 /// How long a close waits for the peer's QUIC to acknowledge the contents of the `CALLS` lane. A LAN needs 1 ms and a
@@ -110,8 +111,7 @@ pub struct Link {
 /// What a connection has last received.
 #[derive(Debug, Default)]
 struct Activity {
-    packets: u64,
-    silence: Duration,
+    silence: Silence,
     direct_address: Option<SocketAddr>,
     /// The addresses that the peer has listed as its own.
     peer_addresses: Vec<SocketAddr>,
@@ -293,26 +293,28 @@ impl Link {
         self.quic.stats().udp_rx.datagrams
     }
 
-    /// Adds `elapsed` to a hub link's silence, unless a packet has arrived since the last call. Returns whether the
-    /// link now counts as silent.
-    pub fn measure_silence(&self, elapsed: Duration) -> bool {
-        let Some(limit) = self.profile.silent_after() else {
-            return false;
-        };
-        let packets = self.packets_received();
+    /// Makes a check of the silence, and returns whether the connection counts as silent.
+    pub fn check_silence(&self, is_awaited: bool) -> bool {
+        let stats = self.quic.stats();
+        let sent = &stats.frame_tx;
+        let questions =
+            sent.ping + sent.immediate_ack + sent.stream + sent.datagram + sent.max_data;
         let mut activity = lock(&self.activity);
-        activity.silence = match std::mem::replace(&mut activity.packets, packets) == packets {
-            true => activity.silence + elapsed,
-            false => Duration::ZERO,
-        };
-        activity.silence >= limit
+        if (activity.silence).check(stats.udp_rx.datagrams, questions, is_awaited) {
+            self.probe();
+        }
+        activity.silence.duration().is_some()
     }
 
-    /// Returns for how long a hub link has been silent, if a keep-alive is overdue.
+    /// Sends a packet that the peer must acknowledge.
+    pub fn probe(&self) {
+        self.receive_window.announce(&self.quic);
+    }
+
+    /// Returns for how long a hub link has been silent, if an answer is overdue.
     pub fn silence(&self) -> Option<Duration> {
-        let activity = lock(&self.activity);
-        let silent = activity.silence >= self.profile.silent_after()?;
-        (silent && activity.packets == self.packets_received()).then_some(activity.silence)
+        let silence = &lock(&self.activity).silence;
+        (silence.duration()).filter(|_| silence.received() == self.packets_received())
     }
 
     /// Records the peer's address on the path in use, if that path is direct.
@@ -327,11 +329,16 @@ impl Link {
         lock(&self.activity).peer_addresses = addresses;
     }
 
+    /// Returns the peer's address on the last direct path.
+    pub fn direct_address(&self) -> Option<SocketAddr> {
+        self.record_direct_address();
+        lock(&self.activity).direct_address
+    }
+
     /// Returns the address of the last direct path, if it is the peer's own and not that of a router in between.
     pub fn untranslated_address(&self) -> Option<SocketAddr> {
-        self.record_direct_address();
+        let seen = self.direct_address()?;
         let activity = lock(&self.activity);
-        let seen = activity.direct_address?;
         // A peer that listens on all interfaces does not list loopback.
         let is_seen = |own: &SocketAddr| {
             *own == seen || (seen.ip().is_loopback() && own.port() == seen.port())

@@ -1,6 +1,6 @@
 //! The state that all network tasks of one endpoint share, including its table of framed connections.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use iroh::PublicKey;
 use crate::net::admission::Admission;
 use crate::net::congestion::SharedMeter;
 use crate::net::connection::{BufferLimits, Link};
-use crate::net::quic::{Profile, Timeouts};
+use crate::net::quic::Timeouts;
 use crate::net::sockets::Sockets;
 use crate::net::stats::{ConnectionSnapshot, QuicTotals};
 use crate::runtime::counters::Counters;
@@ -31,8 +31,8 @@ pub struct Options {
     pub frame_timeout: Duration,
     /// The timeouts of QUIC connections.
     pub timeouts: Timeouts,
-    /// The profile of the hub links that this endpoint dials.
-    pub hub_link: Profile,
+    /// Whether a hub link that this endpoint dials keeps its relay path once it has a direct one.
+    pub keeps_spare_path: bool,
     /// The estimate of the endpoint's uplink, which its connections feed.
     pub meter: SharedMeter,
 }
@@ -65,6 +65,10 @@ pub struct Core {
     next_id: AtomicU64,
     /// The number of accepted connections that have not sent a frame header yet.
     pub pending_connections: AtomicUsize,
+    /// The hub links that were silent at the last check.
+    pub silent: Mutex<Vec<u64>>,
+    /// The hub links on whose peers something depends, so that a silence must be noticed early.
+    pub awaited: Mutex<HashSet<u64>>,
 }
 
 impl Core {
@@ -92,6 +96,8 @@ impl Core {
             reported: Mutex::default(),
             next_id: AtomicU64::new(1),
             pending_connections: AtomicUsize::new(0),
+            silent: Mutex::default(),
+            awaited: Mutex::default(),
         }
     }
 

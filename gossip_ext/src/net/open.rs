@@ -8,7 +8,7 @@ use n0_future::StreamExt;
 
 use crate::net::connection::Link;
 use crate::net::core::Core;
-use crate::net::heartbeat;
+use crate::net::heartbeat::{self, Pace};
 use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::net::stream;
@@ -71,8 +71,12 @@ pub fn open(core: &Arc<Core>, socket: u64, opened: Opened, token: Option<i64>) -
     });
     if core.options.timeouts.relays {
         tokio::spawn(follow_paths(core.counters.clone(), link.clone()));
-        if !link.incoming && profile != Profile::MeteredHubLink {
-            heartbeat::start(&link.quic, link.receive_window.clone());
+        if !link.incoming {
+            let pace = match profile {
+                Profile::Peer => Pace::PEER,
+                Profile::HubLink => Pace::of_hub_link(core.options.keeps_spare_path),
+            };
+            heartbeat::start(&link.quic, pace, link.receive_window.clone());
         }
     }
     tokio::spawn(stream::run(core.clone(), link, send, recv, decoder));

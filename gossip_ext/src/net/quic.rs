@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use iroh::endpoint::{
-    IdleTimeout, Incoming, QuicTransportConfig, QuicTransportConfigBuilder, Side,
+    IdleTimeout, Incoming, MtuDiscoveryConfig, QuicTransportConfig, QuicTransportConfigBuilder,
+    Side,
 };
 
 use crate::net::congestion::{RecoveringCubic, SharedMeter};
-use crate::wire::alpn::{FRAMED_ALPN, HUB_LINK_MARKER, METERED_MARKER};
+use crate::wire::alpn::{FRAMED_ALPN, HUB_LINK_MARKER};
 use crate::wire::window::{FILE_WINDOW_BYTES, SEND_BUFFER_BYTES};
 
 /// Bytes that a peer may send on one stream ahead of this side's reading. Together with `SEND_BUFFER_BYTES`, this is the
@@ -38,18 +39,21 @@ const MAX_KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Keep-alives per idle timeout, so that two may be lost.
 const KEEP_ALIVES: u32 = 3;
 
-/// The keep-alive interval of a hub link. It must be the same at both ends: a packet that arrives on a path postpones
-/// that path's keep-alive, and a standby path carries no acknowledgements, so the end with the shorter interval would
-/// receive nothing on it and abandon it.
-const HUB_LINK_KEEP_ALIVE: Duration = Duration::from_secs(2);
+/// The keep-alive interval of the end that has dialled a hub link. A packet postpones the keep-alive at both ends, so
+/// the other end, which has iroh's limit, sends none of its own. With equal intervals, both would.
+const DIALLER_KEEP_ALIVE: Duration = Duration::from_millis(4_500);
 
-/// A metered spoke's keep-alive interval as a share of its hub's. Being shorter, it makes the spoke abandon the standby
-/// relay path after 30 s, which iroh has no call for (docs/decisions/0025).
-const METERED_KEEP_ALIVE_SHARE: f64 = 0.9;
+/// The silence after which the dialler of a hub link leaves a direct path for its spare one through a relay (QUIC keeps
+/// the last path). `heartbeat.rs` keeps a working path from being silent for so long.
+pub const DIALLER_PATH_IDLE: Duration = Duration::from_millis(2_400);
 
-/// The silence after which a hub link leaves a direct path for a relay (QUIC keeps the last path). `heartbeat.rs` keeps
-/// a working path from being silent for so long.
-const HUB_LINK_PATH_IDLE: Duration = Duration::from_secs(2);
+/// The same at the other end, for a path that fails only towards it. The dialler may leave 4.5 s between two
+/// heartbeats.
+const ACCEPTOR_PATH_IDLE: Duration = Duration::from_secs(6);
+
+/// The least step of the search for a path's largest packet. Half of the range, 1,200 to 1,452 bytes, makes the search
+/// begin at the top, where it usually ends with one probe instead of four.
+const MTU_STEP: u16 = 127;
 
 /// What a connection is used for, which decides its timeouts. The dialler chooses, and tells the other end by offering
 /// a marker beside the ALPN. A peer that does not know the marker ignores it, and its own idle timeout then applies.
@@ -59,8 +63,6 @@ pub enum Profile {
     Peer,
     /// The connection between a spoke and its hub, which survives an outage.
     HubLink,
-    /// A hub link that sends as little as it can while idle.
-    MeteredHubLink,
 }
 
 impl Profile {
@@ -69,9 +71,10 @@ impl Profile {
         let offered = incoming.decrypt().and_then(|initial| initial.alpns());
         let offered: Vec<_> = offered?.map_while(|alpn| alpn.ok()).collect();
         let offers = |alpn: &[u8]| offered.iter().any(|one| one[..] == *alpn);
-        let mut marked = [Self::HubLink, Self::MeteredHubLink].into_iter();
-        let marked = marked.find(|profile| profile.marker().is_some_and(offers));
-        marked.or(offers(FRAMED_ALPN).then_some(Self::Peer))
+        match offers(HUB_LINK_MARKER) {
+            true => Some(Self::HubLink),
+            false => offers(FRAMED_ALPN).then_some(Self::Peer),
+        }
     }
 
     /// Returns the marker that a dialler offers to ask for this profile.
@@ -79,7 +82,6 @@ impl Profile {
         match self {
             Self::Peer => None,
             Self::HubLink => Some(HUB_LINK_MARKER),
-            Self::MeteredHubLink => Some(METERED_MARKER),
         }
     }
 
@@ -104,15 +106,6 @@ impl Profile {
                 send: FILE_WINDOW_BYTES as u64,
                 ..usual
             },
-        }
-    }
-
-    /// Returns the silence after which a keep-alive of a hub link is overdue; `None` for other connections.
-    pub fn silent_after(self) -> Option<Duration> {
-        match self {
-            Self::Peer => None,
-            Self::HubLink => Some(HUB_LINK_KEEP_ALIVE * 3 / 2),
-            Self::MeteredHubLink => Some(MAX_KEEP_ALIVE * 3 / 2),
         }
     }
 }
@@ -160,25 +153,22 @@ impl Timeouts {
         side: Side,
         meter: &SharedMeter,
     ) -> QuicTransportConfigBuilder {
-        let (idle, longest_keep_alive) = match profile {
-            Profile::Peer => (self.idle, MAX_KEEP_ALIVE),
-            Profile::HubLink => (self.outage, HUB_LINK_KEEP_ALIVE),
-            Profile::MeteredHubLink => (self.outage, MAX_KEEP_ALIVE),
+        let (idle, keep_alive) = match profile {
+            Profile::Peer => (self.idle, self.idle / KEEP_ALIVES),
+            Profile::HubLink => (self.outage, self.outage / 2),
         };
-        let mut keep_alive = (idle / KEEP_ALIVES).min(longest_keep_alive);
-        if profile == Profile::MeteredHubLink && side == Side::Client {
-            keep_alive = keep_alive.mul_f64(METERED_KEEP_ALIVE_SHARE);
-        }
-        let (path_idle, path_keep_alive) = match profile {
-            Profile::HubLink if self.relays && idle >= HUB_LINK_PATH_IDLE * KEEP_ALIVES => {
-                (HUB_LINK_PATH_IDLE, keep_alive)
-            }
+        let keep_alive = keep_alive.min(MAX_KEEP_ALIVE);
+        let (path_idle, path_keep_alive) = match (profile, side) {
             // Two keep-alives per path timeout suffice, because QUIC resends a lost one within a few round trips.
-            Profile::Peer | Profile::HubLink if self.relays => {
+            (Profile::Peer, _) if self.relays => {
                 let path_idle = (idle / KEEP_ALIVES).min(MAX_PATH_IDLE);
                 (path_idle, (path_idle / 2).min(MAX_KEEP_ALIVE))
             }
-            _ => (idle.min(MAX_PATH_IDLE), keep_alive),
+            (Profile::Peer, _) => (idle.min(MAX_PATH_IDLE), keep_alive),
+            (_, Side::Client) if self.relays => (DIALLER_PATH_IDLE, DIALLER_KEEP_ALIVE),
+            (_, Side::Client) => (MAX_PATH_IDLE, DIALLER_KEEP_ALIVE),
+            (_, Side::Server) if self.relays => (ACCEPTOR_PATH_IDLE, MAX_KEEP_ALIVE),
+            (_, Side::Server) => (MAX_PATH_IDLE, MAX_KEEP_ALIVE),
         };
         let congestion = match (profile, side) {
             (Profile::HubLink, Side::Client) if self.relays => {
@@ -189,6 +179,8 @@ impl Timeouts {
             _ => RecoveringCubic::spacing_packets(self.relays),
         };
         let windows = profile.windows(side);
+        let mut mtu_search = MtuDiscoveryConfig::default();
+        mtu_search.minimum_change(MTU_STEP);
         // Do not set ack_frequency_config: noq-proto 1.4.0 writes that frame past the end of packets that are too short
         // for it, so a peer that falls silent after its handshake crashes the process (docs/decisions/0005,
         // tests/faults/test_silent_peers.py).
@@ -197,6 +189,7 @@ impl Timeouts {
             .keep_alive_interval(keep_alive)
             .default_path_max_idle_timeout(path_idle)
             .default_path_keep_alive_interval(path_keep_alive)
+            .mtu_discovery_config(Some(mtu_search))
             .congestion_controller_factory(Arc::new(congestion))
             .stream_receive_window(windows.stream.into())
             .receive_window(windows.connection.into())

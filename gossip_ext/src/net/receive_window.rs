@@ -23,7 +23,8 @@ impl ReceiveWindow {
         connection.set_receive_window(bytes.into());
     }
 
-    /// Makes QUIC announce the window now, which it does whenever the window grows.
+    /// Makes QUIC announce the window now, which it does whenever the window grows. iroh has no function for
+    /// a ping, but every peer acknowledges this packet.
     pub fn announce(&self, connection: &Connection) {
         let size = lock(&self.0);
         connection.set_receive_window((*size - 1).into());

@@ -38,6 +38,7 @@ use crate::runtime::closing::Closing;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::inbox::EventFormat;
+use crate::runtime::lock;
 use crate::runtime::pipe::Fileno;
 use crate::runtime::spin;
 use crate::wire::close::{self, Close};
@@ -190,10 +191,7 @@ impl Endpoint {
                     outage: seconds("outage_timeout", outage_timeout.unwrap_or(idle_timeout))?,
                     relays: !relay_urls.is_empty(),
                 },
-                hub_link: match metered {
-                    true => Profile::MeteredHubLink,
-                    false => Profile::HubLink,
-                },
+                keeps_spare_path: !metered,
                 meter: Default::default(),
             },
         };
@@ -300,7 +298,7 @@ impl Endpoint {
         inbox::drain(&self.core.inbox, py)
     }
 
-    #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0, *, new_socket=false, hub_link=false))]
+    #[pyo3(signature = (token, node_id, addrs, relay_urls=Vec::new(), timeout=10.0, *, new_socket=false, hub_link=false, knock=false))]
     #[expect(clippy::too_many_arguments, reason = "keyword-only in Python")]
     fn dial(
         &self,
@@ -311,13 +309,14 @@ impl Endpoint {
         timeout: f64,
         new_socket: bool,
         hub_link: bool,
+        knock: bool,
     ) -> Result<()> {
         let addr = parse_peer_address(node_id, &addrs, &relay_urls)?;
         let limit = seconds("timeout", timeout)?;
         self.check_open()?;
         let state = self.state.clone();
         let profile = match hub_link {
-            true => self.core.options.hub_link,
+            true => Profile::HubLink,
             false => Profile::Peer,
         };
         executor::runtime()?.spawn(async move {
@@ -325,7 +324,7 @@ impl Endpoint {
                 // After a failure the old socket dials, and the dial reports its own result.
                 let _ = rebuild::forget_addresses(&state).await;
             }
-            dial::dial(state, token, addr, limit, profile).await;
+            dial::dial(state, token, addr, limit, profile, knock).await;
         });
         Ok(())
     }
@@ -470,9 +469,13 @@ impl Endpoint {
     }
 
     fn silences(&self) -> Vec<(u64, f64)> {
-        let links = self.core.links().into_iter();
-        let silent = links.filter_map(|link| Some((link.id, link.silence()?.as_secs_f64())));
-        silent.collect()
+        let ids = lock(&self.core.silent).clone();
+        let silence = |id| Some((id, self.core.link(id)?.silence()?.as_secs_f64()));
+        ids.into_iter().filter_map(silence).collect()
+    }
+
+    fn set_awaited(&self, conns: Vec<u64>) {
+        *lock(&self.core.awaited) = conns.into_iter().collect();
     }
 
     fn progress(&self, conn: u64) -> Option<Progress> {

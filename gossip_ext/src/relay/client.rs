@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::{
-    EndpointAddr, NetReportConfig, PublicKey, RelayConfig, RelayMap, RelayUrl, SecretKey,
-    TransportAddr, Watcher,
+    EndpointAddr, NetReportConfig, RelayConfig, RelayMap, RelayUrl, SecretKey, TransportAddr,
+    Watcher,
 };
 use iroh_relay::RelayQuicConfig;
 use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
@@ -301,13 +301,6 @@ impl Relays {
                 .await;
             });
         }
-    }
-
-    /// Returns whether a peer is running and reachable through any of the relays. The test does not use the endpoint's
-    /// own paths, and costs a new connection to each relay.
-    pub async fn reaches(&self, peer: PublicKey, urls: &[RelayUrl], limit: Duration) -> bool {
-        let urls: Vec<_> = urls.iter().map(without_fragment).collect();
-        self.prober.reaches(peer, &urls, limit).await
     }
 
     /// Returns and clears the result of the last probe.

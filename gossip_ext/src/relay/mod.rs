@@ -7,6 +7,7 @@ pub mod diagnosis;
 pub mod dns;
 pub mod echo;
 pub mod fault;
+pub mod listener;
 pub mod local;
 pub mod loss;
 pub mod probe;

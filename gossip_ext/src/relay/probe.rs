@@ -56,12 +56,19 @@ struct IdleConnection {
     since: Instant,
 }
 
+/// A key, and the token with which the owner vouches for it.
+#[derive(Debug)]
+struct Guest {
+    secret: SecretKey,
+    token: String,
+}
+
 /// The relay client that probes its owner.
 #[derive(Debug)]
 pub struct Prober {
     owner: PublicKey,
-    secret: SecretKey,
-    token: String,
+    prober: Guest,
+    knocker: Guest,
     credentials: Arc<Credentials>,
     trust_roots: TrustRoots,
     idle: Mutex<Option<IdleConnection>>,
@@ -71,12 +78,15 @@ pub struct Prober {
 impl Prober {
     /// Creates the prober of the endpoint with this key.
     pub fn new(owner: &SecretKey, trust_roots: TrustRoots) -> Self {
-        let secret = token::prober(owner);
+        let guest = |secret: SecretKey| Guest {
+            token: token::vouch(owner, &secret.public()),
+            secret,
+        };
         Self {
             owner: owner.public(),
             credentials: Arc::new(Credentials::new(owner.public())),
-            token: token::vouch(owner, &secret.public()),
-            secret,
+            prober: guest(token::prober(owner)),
+            knocker: guest(token::knocker(owner)),
             trust_roots,
             idle: Mutex::default(),
             result: Mutex::default(),
@@ -213,17 +223,6 @@ impl Prober {
         self.replace_idle(None);
     }
 
-    /// Returns whether another endpoint answers through any of these relays within `limit`.
-    pub async fn reaches(&self, peer: PublicKey, urls: &[RelayUrl], limit: Duration) -> bool {
-        let attempts = urls.iter().map(async |url| match self.log_in(url).await {
-            Ok(mut client) => echo::exchange(&mut client, peer).await,
-            Err(_) => false,
-        });
-        timeout(limit, any(attempts.collect()))
-            .await
-            .unwrap_or(false)
-    }
-
     /// Returns whether a relay admits the owner, without disturbing the owner's connection. It has no deadline.
     pub async fn verdict(&self, url: &RelayUrl) -> Result<(), Fault> {
         self.log_in(url).await.map(drop)
@@ -241,8 +240,18 @@ impl Prober {
     }
 
     async fn log_in(&self, url: &RelayUrl) -> Result<Client, Fault> {
-        let token = Some(self.credentials.guest_token(&self.token));
-        diagnosis::connect(url, &self.secret, token, &self.trust_roots).await
+        self.log_in_as(&self.prober, url).await
+    }
+
+    /// Connects to a relay for knocks at other endpoints. They have a key of their own, because a relay delivers to only
+    /// one connection of a key, and a probe must get its answer.
+    pub async fn log_in_to_knock(&self, url: &RelayUrl) -> Result<Client, Fault> {
+        self.log_in_as(&self.knocker, url).await
+    }
+
+    async fn log_in_as(&self, guest: &Guest, url: &RelayUrl) -> Result<Client, Fault> {
+        let token = Some(self.credentials.guest_token(&guest.token));
+        diagnosis::connect(url, &guest.secret, token, &self.trust_roots).await
     }
 }
 

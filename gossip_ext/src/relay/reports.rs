@@ -204,7 +204,7 @@ impl Schedule {
         };
         troubled
             || (needs_address && outdated && !self.udp_blocked)
-            || (paused_for >= longest && !is_settled(core))
+            || (paused_for >= longest && !is_settled(core, self.needs))
     }
 
     /// Returns whether running reports have found what they can, and pins the public addresses that they found.
@@ -291,12 +291,12 @@ fn has_only_direct_hub_link(core: &Core, socket: &Socket) -> bool {
         && paths::kind(&link.quic.paths()) == "direct"
 }
 
-/// Returns whether the endpoint has dialled a hub and all its connections are direct. It then needs no report until
-/// something changes.
-fn is_settled(core: &Core) -> bool {
+/// Returns whether the endpoint has dialled a hub, or is looking for one, and all its connections are direct. It then
+/// needs no report until something changes.
+fn is_settled(core: &Core, needs: Needs) -> bool {
     let links = core.links();
     let has_hub = (links.iter()).any(|link| !link.incoming && link.profile != Profile::Peer);
-    has_hub && !has_relayed_connection(core)
+    (has_hub || needs.deferred) && !has_relayed_connection(core)
 }
 
 fn has_relayed_connection(core: &Core) -> bool {

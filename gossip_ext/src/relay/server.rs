@@ -10,8 +10,9 @@ use std::time::Duration;
 use iroh::PublicKey;
 use iroh_relay::defaults::{DEFAULT_HTTPS_PORT, DEFAULT_RELAY_QUIC_PORT};
 use iroh_relay::server::{
-    CertConfig, QuicConfig, RelayConfig, Server, ServerConfig, SpawnError, TlsConfig,
+    CertConfig, QuicConfig, RelayConfig, Server, ServerConfig, TlsConfig, http_server,
 };
+use n0_future::task::AbortOnDropHandle;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::server::{ClientHello, ResolvesServerCert};
@@ -19,9 +20,11 @@ use rustls::sign::CertifiedKey;
 
 use crate::net::crypto::server_provider;
 use crate::relay::access::Gate;
+use crate::relay::listener;
 use crate::relay::refusal::Refusal;
 use crate::relay::tls::certificates;
 use crate::runtime::closing::Closing;
+use crate::runtime::counters::Counter;
 use crate::runtime::error::{Error, Result};
 use crate::runtime::executor;
 use crate::runtime::lock;
@@ -86,62 +89,67 @@ fn quic_port(https: u16) -> u16 {
     }
 }
 
+/// Returns the settings of `iroh-relay`'s server for a relay at this address. That server insists on listeners of its
+/// own, for the relay and for captive portal checks. Nothing uses those, so they stay on loopback.
 fn config(bind: SocketAddr, access: Arc<Gate>, tls: Option<rustls::ServerConfig>) -> ServerConfig {
+    let unused = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let mut config = ServerConfig::default();
-    let mut relay = match tls {
-        None => RelayConfig::new(bind),
-        Some(server_config) => {
-            // With TLS, `iroh-relay` also answers captive portal checks in plain HTTP. Nothing uses those, so they stay
-            // on loopback.
-            let mut relay = RelayConfig::new((Ipv4Addr::LOCALHOST, 0));
-            relay.tls = Some(TlsConfig::new(bind, CertConfig::Manual { server_config }));
-            let quic = SocketAddr::new(bind.ip(), quic_port(bind.port()));
-            config.quic = Some(QuicConfig::new(quic));
-            relay
-        }
-    };
+    let mut relay = RelayConfig::new(unused);
+    if let Some(server_config) = tls {
+        relay.tls = Some(TlsConfig::new(unused, CertConfig::Manual { server_config }));
+        let quic = SocketAddr::new(bind.ip(), quic_port(bind.port()));
+        config.quic = Some(QuicConfig::new(quic));
+    }
     relay.access = access;
     config.relay = Some(relay);
     config
 }
 
-/// Returns an address that is free for both TCP and UDP. If another program takes it first, the later bind fails.
-fn find_free_address(bind: SocketAddr) -> std::io::Result<SocketAddr> {
-    let listener = std::net::TcpListener::bind(bind)?;
-    let address = listener.local_addr()?;
-    std::net::UdpSocket::bind(address)?;
-    Ok(address)
+/// `iroh-relay`'s server, and the task that passes it the connections to the relay's port.
+struct Running {
+    server: Server,
+    address: SocketAddr,
+    accepting: AbortOnDropHandle<()>,
+}
+
+impl Running {
+    async fn shutdown(self) {
+        self.accepting.abort();
+        let _ = self.accepting.await; // frees the port
+        let _ = self.server.shutdown().await;
+    }
 }
 
 async fn spawn(
     bind: SocketAddr,
     access: &Arc<Gate>,
     certificate: Option<&Arc<Certificate>>,
-) -> Result<Server> {
+    turned_away: Arc<Counter>,
+) -> Result<Running> {
+    let tls = certificate.cloned().map(tls).transpose()?;
     let mut left = FREE_PORT_ATTEMPTS;
-    loop {
+    let (listener, address, server) = loop {
         left -= 1;
-        let may_retry = bind.port() == 0 && left > 0;
-        let address = match find_free_address(bind) {
-            Ok(free) => free,
-            Err(_) if may_retry => continue,
-            Err(_) => bind, // let `iroh-relay` report the error
-        };
-        let tls = certificate.cloned().map(tls).transpose()?;
-        match Server::spawn(config(address, access.clone(), tls)).await {
-            Ok(server) => {
-                if let Some(service) = server.relay_service() {
-                    access.attach(service.clients().clone(), server.metrics().server.clone());
-                }
-                return Ok(server);
-            }
-            Err(_) if may_retry => {}
+        let listener = listener::bind(bind).map_err(|error| bind_error(bind, &error))?;
+        let address = listener.local_addr()?;
+        match Server::spawn(config(address, access.clone(), tls.clone())).await {
+            Ok(server) => break (listener, address, server),
+            Err(_) if bind.port() == 0 && left > 0 => {}
             Err(error) => return Err(bind_error(bind, &error)),
         }
-    }
+    };
+    let service = server.relay_service().expect("it is configured").clone();
+    access.attach(service.clients().clone(), server.metrics().server.clone());
+    let tls = tls.map(|tls| http_server::TlsConfig::new(Arc::new(tls)));
+    let accepting = tokio::spawn(listener::run(listener, service, tls, turned_away));
+    Ok(Running {
+        server,
+        address,
+        accepting: AbortOnDropHandle::new(accepting),
+    })
 }
 
-fn bind_error(address: SocketAddr, error: &SpawnError) -> Error {
+fn bind_error(address: SocketAddr, error: &(dyn std::error::Error + 'static)) -> Error {
     let mut text = format!("{error:#}");
     let mut cause: Option<&dyn std::error::Error> = Some(error);
     while let Some(error) = cause {
@@ -173,7 +181,7 @@ fn has_stopped(server: &mut Server) -> bool {
 /// A running relay server. It stops when it is closed or dropped.
 pub struct RelayServer {
     process: OwningProcess,
-    running: Mutex<Option<Server>>,
+    running: Mutex<Option<Running>>,
     closing: Closing,
     panics: PanicWatch,
     failure: OnceLock<String>,
@@ -184,6 +192,7 @@ pub struct RelayServer {
     /// The UDP address of QUIC address discovery; `None` without TLS.
     pub quic_address: Option<SocketAddr>,
     metrics: Arc<iroh_relay::server::Metrics>,
+    turned_away: Arc<Counter>,
 }
 
 impl RelayServer {
@@ -205,15 +214,22 @@ impl RelayServer {
         let access = Arc::new(Gate::new(hub_key));
         access.replace(open, allow);
         let panics = PanicWatch::start();
-        let server = executor::block_on(spawn(bind, &access, certificate.as_ref()))??;
+        let turned_away = Arc::<Counter>::default();
+        let running = executor::block_on(spawn(
+            bind,
+            &access,
+            certificate.as_ref(),
+            turned_away.clone(),
+        ))??;
         Ok(Self {
             process: OwningProcess::current(),
             access,
             certificate,
-            address: server.https_addr().or(server.http_addr()).unwrap_or(bind),
-            quic_address: server.quic_addr(),
-            metrics: server.metrics().server.clone(),
-            running: Mutex::new(Some(server)),
+            address: running.address,
+            quic_address: running.server.quic_addr(),
+            metrics: running.server.metrics().server.clone(),
+            turned_away,
+            running: Mutex::new(Some(running)),
             closing: Closing::default(),
             panics,
             failure: OnceLock::new(),
@@ -254,6 +270,7 @@ impl RelayServer {
             ("connections", connections as u64),
             ("accepted", self.access.accepted.get()),
             ("refused", self.access.refused.get()),
+            ("turned_away", self.turned_away.get()),
             ("cut", self.access.revoked()),
             ("bytes_in", metrics.bytes_recv.get()),
             ("bytes_out", metrics.bytes_sent.get()),
@@ -267,7 +284,7 @@ impl RelayServer {
     pub fn failure(&self) -> Result<Option<&str>> {
         self.process.check()?;
         let mut running = lock(&self.running);
-        if let Some(server) = running.as_mut() {
+        if let Some(Running { server, .. }) = running.as_mut() {
             let stopped = has_stopped(server).then(|| "its server has stopped".to_owned());
             if let Some(reason) = self.panics.latest().or(stopped) {
                 self.failure.get_or_init(|| reason);

@@ -45,6 +45,8 @@ counters! {
     Counters {
         /// Incoming connections that were admitted.
         accepted,
+        /// Incoming dials that were not answered, because there was no time for their handshakes.
+        dials_turned_away,
         /// Outgoing connections that were established.
         dialled,
         /// Connections closed with code 32.

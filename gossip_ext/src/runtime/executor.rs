@@ -35,6 +35,7 @@ struct State {
     /// edge-triggered so that an inbox that nobody drains cannot turn `drive` into a busy loop.
     inbox_ready: AtomicBool,
     arrived: Notify,
+    idle: Notify,
     sending_bursts: AtomicBool,
     /// The descriptor that `drive` was asked to keep. Registering it for each wait would cost two system calls.
     retained_watch: Mutex<Option<Watch>>,
@@ -48,6 +49,7 @@ pub fn runtime() -> Result<&'static Runtime> {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .thread_name("broker-blocking")
+            .on_thread_park(|| STATE.idle.notify_waiters())
             .build()
             .map_err(|error| error.to_string())?;
         runtime.spawn(writers::run());
@@ -56,6 +58,18 @@ pub fn runtime() -> Result<&'static Runtime> {
     built
         .as_ref()
         .map_err(|text| Error::Os(std::io::Error::other(text.clone())))
+}
+
+/// Waits until the sockets are empty, and neither a task nor an event loop that shares the thread has anything to do.
+pub async fn idle() {
+    // Waking a task keeps the runtime from parking, and so from polling the sockets. This makes up for that.
+    tokio::task::yield_now().await;
+    STATE.idle.notified().await;
+}
+
+/// Returns the CPU time that the calling thread has used.
+pub fn cpu_time() -> Duration {
+    cpu_time::ThreadTime::now().as_duration()
 }
 
 /// Makes `drive` return because an inbox has items for Python.

@@ -10,6 +10,7 @@ pub mod executor;
 pub mod fd;
 pub mod inbox;
 pub mod mode;
+pub mod pacing;
 pub mod panics;
 #[cfg(unix)]
 pub mod pipe;

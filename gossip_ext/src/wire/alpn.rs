@@ -9,8 +9,5 @@ pub const GOSSIP_ALPN: &[u8] = b"/iroh-gossip/1";
 /// Offered after `FRAMED_ALPN` to ask for the timeouts of a connection between a spoke and its hub. Never selected.
 pub const HUB_LINK_MARKER: &[u8] = b"broker/hub-link/1";
 
-/// Offered in place of `HUB_LINK_MARKER` to ask for fewer keep-alives too.
-pub const METERED_MARKER: &[u8] = b"broker/metered/1";
-
 /// An ALPN that no endpoint serves. Its refusal shows that the peer is running.
 pub const UNSERVED_ALPN: &[u8] = b"broker/unserved/1";

@@ -4,9 +4,10 @@ use std::str::FromStr;
 
 use iroh::{PublicKey, SecretKey, Signature};
 
-/// Domain separation strings for deriving the keys of a prober and a voucher, and for signing a token.
+/// Domain separation strings for deriving the keys of a prober, a knocker and a voucher, and for signing a token.
 const VOUCHER_CONTEXT: &str = "iroh-broker 2026 relay voucher";
 const PROBER_CONTEXT: &str = "iroh-broker 2026 relay prober";
+const KNOCKER_CONTEXT: &str = "iroh-broker 2027 relay knocker";
 const VOUCH_CONTEXT: &[u8] = b"iroh-broker relay vouch 1\0";
 
 /// The prefix of a token, which gives the version of its format.
@@ -18,6 +19,11 @@ const SEPARATOR: char = '~';
 /// Derives the key of an endpoint's prober. The same owner always gets the same key.
 pub fn prober(owner: &SecretKey) -> SecretKey {
     SecretKey::from_bytes(&blake3::derive_key(PROBER_CONTEXT, &owner.to_bytes()))
+}
+
+/// Derives the key with which an endpoint knocks at its peers through a relay.
+pub fn knocker(owner: &SecretKey) -> SecretKey {
+    SecretKey::from_bytes(&blake3::derive_key(KNOCKER_CONTEXT, &owner.to_bytes()))
 }
 
 /// Derives the key with which a hub connects to a relay to vouch for its members.

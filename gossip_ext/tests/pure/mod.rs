@@ -15,6 +15,7 @@ mod queue;
 mod rig;
 mod round_trips;
 mod runs;
+mod silence;
 mod tokens;
 mod uploads;
 mod window;

@@ -6,6 +6,7 @@ A spoke that is cut off may still find a direct path, because hubs announce thei
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from dataclasses import replace
 from typing import Self
 
@@ -37,6 +38,10 @@ class UdpProxy(asyncio.DatagramProtocol):
         self._hub = hub
         self._upstreams: dict[Address, asyncio.Future[asyncio.DatagramTransport]] = {}
         self.cut = False
+        self.min_size = 0
+        """Shorter packets of the peers are dropped."""
+        self.dropped: deque[int] = deque(maxlen=1_000)
+        """The sizes of the peers' latest packets that were dropped."""
 
     @classmethod
     async def to(cls, ticket: str) -> tuple[Self, str]:
@@ -51,7 +56,8 @@ class UdpProxy(asyncio.DatagramProtocol):
         return proxy, replace(target, addrs=(f"{host}:{port}",)).encode()
 
     def datagram_received(self, data: bytes, address: Address) -> None:
-        if self.cut:
+        if self.cut or len(data) < self.min_size:
+            self.dropped.append(len(data))
             return
         if (upstream := self._upstreams.get(address)) is None:
             upstream = self._upstreams[address] = asyncio.ensure_future(self._open(address))

@@ -20,7 +20,7 @@ SLOW, FAST = 1_000_000, 100_000_000
 EVENTS, STEP = 250, 0.004
 TEXT = base64.b64encode(random.Random(1).randbytes(3 * 250_000)).decode()
 EVERY_EVENT = list(range(1, EVENTS + 1))
-UNHELD = 2
+UNHELD = 3
 """The events that pass before the hub can tell that they begin a burst."""
 
 
@@ -440,3 +440,15 @@ def test_only_distant_spokes_that_can_read_them_get_compressed_streams(
     fleet.endpoint.remote_addr, fleet.endpoint.rtt = address, round_trip
     fleet.connect(50, *capabilities)
     assert (50 in fleet.endpoint.compressing) is is_compressed
+
+
+def test_a_flood_of_uplink_reports_is_thinned_out_and_the_newest_counts(monkeypatch):
+    fleet, rates = Broadcast(SLOW), []
+    uplinks = fleet.router.swarms.directory.peers.uplinks
+    monkeypatch.setattr(type(uplinks), "on_report", lambda _self, _node_id, rate: rates.append(rate))
+    for rate in range(1, 101):
+        fleet.send_message(MEMBERS[0], "hub.uplink", rate=rate)
+    fleet.send_message(MEMBERS[1], "hub.uplink", rate=500)
+    assert rates == [*range(1, 9), 500]
+    fleet.run(3)
+    assert rates[9:] == [100]

@@ -53,6 +53,8 @@ HUB = {
     *(
         "broker_spokes_connected",
         "broker_spokes_silent",
+        "broker_overload_seconds",
+        "broker_dials_turned_away",
         "broker_connects",
         "broker_disconnects",
         "broker_refused",

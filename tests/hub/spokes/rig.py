@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -43,3 +44,10 @@ async def registered(app: Spoke) -> None:
     earlier."""
     await app.wait_connected(TIMEOUT)
     await app.call("hub.topics")
+
+
+async def announce(peer, after):
+    """Give a raw peer a will, and wait until the hub has it."""
+    peer.send("hub.presence", {"after": after, "will": json.dumps({"type": "state", "detail": "gone"})})
+    peer.send("hub.ping", {"n": 1})
+    await peer.receive("hub.pong", n=1)

@@ -2,7 +2,6 @@
 tests/nat/test_outages.py has real outages."""
 
 import asyncio
-import json
 from contextlib import AsyncExitStack
 
 import pytest
@@ -13,6 +12,7 @@ from broker.errors import ExecutionFailed, ValidationFailed
 from broker.protocol.liveness import Liveness
 from tests.groups.rig import idle, publish, row, stage, stored, working
 from tests.hub.gossip.rig import EPOCH, a_gossip_peer, gossip_peers, has_all_reports, publishes, says, tolerate_lag
+from tests.hub.spokes.rig import announce
 from tests.rig import TIMEOUT, MetricValues, a_hub, a_peer, conn_of, details, not_reading, serving, take, until
 
 SECONDS = {Liveness.SILENT: 3.0, Liveness.ABSENT: 6.0}
@@ -270,12 +270,6 @@ async def test_a_member_does_not_start_an_event_that_was_reassigned_during_its_o
     assert done == [("first", 0), ("second", 1), ("first", 2)]
 
 
-async def announce(peer, after):
-    peer.send("hub.presence", {"after": after, "will": json.dumps({"type": "state", "detail": "gone"})})
-    peer.send("hub.ping", {"n": 1})
-    await peer.receive("hub.pong", n=1)
-
-
 async def test_an_absent_spoke_goes_offline_and_comes_back_with_its_will(become):
     async with (
         a_hub() as hub,
@@ -348,3 +342,44 @@ async def test_the_hub_asks_members_for_the_events_of_an_absent_publisher(become
         x.stop_reading()
         await become(hub, "x", ABSENT)
         assert (await y.receive("topic.repair"))["author"] == x.node_id
+
+
+async def test_the_hub_probes_only_the_spokes_on_which_something_depends(monkeypatch):
+    probed = {}
+    monkeypatch.setattr("broker.hub.spokes.silence.UPDATE_INTERVAL", 0)
+    monkeypatch.setattr(ext.Endpoint, "set_awaited", lambda endpoint, conns: probed.update({endpoint.node_id: conns}))
+    async with (
+        a_hub() as hub,
+        a_peer(hub.ticket, name="door") as door,
+        a_peer(hub.ticket, name="patient") as patient,
+        a_peer(hub.ticket, name="provider", operations=("who",)) as provider,
+        connect(hub.ticket, name="worker") as worker,
+        connect(hub.ticket, name="caller") as caller,
+        worker.subscribe("jobs", group="workers"),
+    ):
+
+        def names():
+            return {hub.router.sessions[conn].name for conn in probed.get(hub.node_id, ())}
+
+        await announce(door, 10)
+        await announce(patient, 30)
+        call = asyncio.ensure_future(caller.call("who"))
+        await until(lambda: names() == {"door", "provider", "worker"})
+        request = await provider.receive("call.requested")
+        provider.send("call.responded", {"requestId": request["requestId"], "output": 1})
+        await call
+        await until(lambda: names() == {"door", "worker"})
+        await until(lambda: probed.get(worker.node_id) and probed.get(caller.node_id) == [])
+
+
+async def test_the_long_delay_of_a_will_includes_the_time_that_not_probing_has_cost(become, monkeypatch):
+    monkeypatch.setattr("broker.hub.groups.presence.UNPROBED_LAG", 600)
+    async with (
+        a_hub() as hub,
+        connect(hub.ticket) as spoke,
+        spoke.subscribe("state") as wills,
+        a_peer(hub.ticket, name="door") as door,
+    ):
+        await announce(door, 600)
+        await become(hub, "door", ABSENT)
+        assert details(await take(wills, 1)) == ["gone"]

@@ -77,6 +77,7 @@ ROWS = [
     ("ConfigReloadFailed", {"config_last_reload_successful": Either(1, 0)}),
     ("LoopLag", {LAG: rate(4.9, 5.1), TIMERS: grows(1_000), ON_TIME: grows(999)}),
     ("LoopLag", {LAG: grows(3), TIMERS: grows(1_000), ON_TIME: rate(991, 989)}),
+    ("HubOverloaded", {"overload_seconds_total": rate(29, 31)}),
     ("HubMemory", HUB | {MEMORY: Either(2e9, 2.01e9)}),
     ("HubMemory", HUB | {MEMORY: Either(8.9e9, 9.1e9), "memory_limit_bytes": 1e10}),
     ("EventsLost", {"events_lost_total": ONE_MORE}),

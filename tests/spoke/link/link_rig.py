@@ -51,6 +51,9 @@ class FakeEndpoint:
 
     def progress(self, _conn: int) -> Any: ...
 
+    def set_awaited(self, conns) -> None:
+        pass
+
     def silences(self) -> list[tuple[int, float]]:
         return []
 

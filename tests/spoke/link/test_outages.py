@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
@@ -18,23 +17,12 @@ from broker import _gossip_ext as ext
 from broker.config import LimitsConfig
 from broker.protocol.ticket import Ticket
 from tests.faults.hub_process import hub_process
-from tests.faults.storm.proxy import UdpProxy
-from tests.rig import FAST, a_hub, serving, until
+from tests.rig import a_hub, serving, until
+from tests.spoke.link.outage_rig import IPV4_ONLY, IPV6, cuttable
 
 pytestmark = pytest.mark.slow
 
-# Hubs and spokes use different IP families, so that hole punching finds no way around the proxy.
-IPV6, IPV4_ONLY = "[::1]:0", replace(FAST, bind="127.0.0.1:0")
-# The limit of `until` is shorter than the 30 s that a silent connection survives.
-
-
-@asynccontextmanager
-async def cuttable(ticket: str):
-    proxy, through = await UdpProxy.to(ticket)
-    try:
-        yield proxy, through
-    finally:
-        proxy.close()
+# The limit of `until` is shorter than the 120 s that a silent connection survives.
 
 
 def longest_silence(hub: Hub) -> float:
@@ -79,7 +67,7 @@ async def test_an_idle_timeout_that_either_end_sets_holds_for_both(limits, optio
 
 def test_the_outage_timeout_follows_an_idle_timeout_that_is_set():
     timeouts = [LimitsConfig(**given).outage_timeout for given in ({}, {"idle_timeout": 6}, {"idle_timeout": 60})]
-    assert timeouts == [30, 6, 60]
+    assert timeouts == [120, 6, 60]
     assert LimitsConfig().idle_timeout == SpokeOptions().idle_timeout == 6
 
 
