@@ -231,8 +231,8 @@ def main(
     rows: Annotated[list[str] | None, typer.Argument(help=f"Some of: {', '.join(ROWS)}. Default: all.")] = None,
     seconds: Annotated[
         float, typer.Option(min=1, help="How long to measure. iroh repeats its full network report every 5 minutes.")
-    ] = 640,
-    settle: Annotated[float, typer.Option(min=0, help="Seconds between connecting and measuring.")] = 120,
+    ] = 600,
+    settle: Annotated[float, typer.Option(min=0, help="Seconds between connecting and measuring.")] = 560,
 ) -> None:
     """Measure the traffic of idle hubs and spokes, and print a Markdown table in bytes a second. Needs root."""
     if unknown := set(rows or ()) - ROWS.keys():

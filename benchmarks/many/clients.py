@@ -17,17 +17,19 @@ import orjson
 from nats.js.api import DeliverPolicy
 
 from benchmarks.old.history import device_secret
-from broker import SpokeOptions, connect, keys
+from broker import SpokeOptions, Will, connect, keys
 from broker.errors import CallError
+from broker.protocol.backoff import backoff_delay
 
-__all__ = ["BACKEND", "CLIENTS", "CONFIG", "SALES", "TIMEOUT", "Client"]
+__all__ = ["BACKEND", "CLIENTS", "CONFIG", "SALES", "TIMEOUT", "WILL", "Client"]
 
 BACKEND, CONFIG, SALES = "backend", "fleet.config", "sales.*"
 TIMEOUT = 300.0
 """Seconds for any one step of the benchmark."""
+WILL = {"id": -1}
 RETRY_SECONDS = 2.0
 MQTT_KEEP_ALIVE = 20
-"""Mosquitto drops a silent client after one and a half times this, which is the hub's 30 s."""
+"""Mosquitto drops a silent client after one and a half times this, as the hub does over WebSocket."""
 CONSUMER_HEARTBEAT = 20
 """The hub's ping interval. With the default of 5 s, a large fleet replaces its consumers faster than NATS can."""
 
@@ -81,7 +83,10 @@ class OurClient(Client):
         # The backend reconnects eagerly, so that its own backoff does not count as the devices'.
         eager: dict[str, Any] = {"backoff_most": 0.2, "dial_timeout": 2} if self.is_backend else {}
         options = SpokeOptions(hub_ca=job["ca"], **eager)
-        self._spoke = await connect(job["address"], name=self.name, secret=secret, options=options, timeout=TIMEOUT)
+        will = Will(f"sales.{self.name}", WILL) if job.get("wills") else None
+        self._spoke = await connect(
+            job["address"], name=self.name, secret=secret, options=options, will=will, timeout=TIMEOUT
+        )
         since: Any = None if self.is_backend else "last"
         self._events = await self._stack.enter_async_context(self._spoke.subscribe(self.topic, since=since))
         self._reader = asyncio.create_task(self._read())
@@ -132,14 +137,23 @@ class MosquittoClient(Client):
         self._reader = asyncio.create_task(self._read())
         await self._connected.wait()
 
+    def _backoff(self, attempt: int) -> float:
+        if self.is_backend:
+            return 0.2
+        if not self.job.get("like_spoke"):
+            return random.uniform(0, RETRY_SECONDS)
+        options = SpokeOptions()
+        return backoff_delay(random.uniform, attempt, options.backoff_first, options.backoff_most)
+
     async def _read(self) -> None:
+        attempt = 0
         while True:
             self._client = aiomqtt.Client(
                 "127.0.0.1",
                 self.job["port"],
                 identifier=self.name,
                 clean_session=False,
-                keepalive=MQTT_KEEP_ALIVE,
+                keepalive=self.job.get("keep_alive", MQTT_KEEP_ALIVE),
                 tls_context=_tls(self.job["ca"]),
                 queue_type=cast(Any, partial(_Inbox, self.on_message)),
             )
@@ -148,10 +162,12 @@ class MosquittoClient(Client):
                     if not self._connects:  # the session keeps it
                         await self._client.subscribe(self.topic.replace(".", "/").replace("*", "+"), qos=1)
                     self._connects += 1
+                    attempt = 0
                     self._connected.set()
                     await anext(self._client.messages)  # raises when the connection ends
             self._connected.clear()
-            await asyncio.sleep(0.2 if self.is_backend else random.uniform(0, RETRY_SECONDS))
+            await asyncio.sleep(self._backoff(attempt))
+            attempt += 1
             await _wait_for_turn()
 
     async def publish(self, topic: str, message: Any) -> None:

@@ -24,7 +24,7 @@ from benchmarks.many.server import PEERS, Server
 from benchmarks.old.history import History
 from benchmarks.processes import CpuMeter, Worker
 
-__all__ = ["Case", "check", "measure"]
+__all__ = ["Case", "Round", "check", "measure"]
 
 PROCESS_CLIENTS, PROCESS_IROH_CLIENTS = 2_500, 250
 """The most devices in one process."""
@@ -40,7 +40,7 @@ DEPTH = 100
 DELETION_SECONDS = 10.0
 """How long after the last reading its deletion may come. Any later, and the phase would lack much of their cost."""
 OUTAGE_SECONDS = 45.0
-"""Longer than the 30 s after which the hub drops a silent connection."""
+"""Long enough for the hub to call every device absent, and to drop those on WebSocket."""
 PUSHES = 3
 SPARE_FILES = 200
 
@@ -71,7 +71,7 @@ async def measure(
         async with AsyncExitStack() as stack:
             data = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
             history = History(case.clients, DEPTH, case.clients / READING_SECONDS)
-            turn = _Round(case, Server(case.variant, history, data, files, log), log, stack)
+            turn = Round(case, Server(case.variant, history, data, files, log), log, stack)
             turns.append(turn.result)
             try:
                 await turn.run(min(scale, 1))
@@ -86,7 +86,9 @@ async def measure(
     emit(figure | {"load": [round(one, 2) for one in os.getloadavg()]})
 
 
-class _Round:
+class Round:
+    """One server with its backend and its devices."""
+
     _backend: Worker
 
     def __init__(self, case: Case, server: Server, log: Path, stack: AsyncExitStack) -> None:
@@ -155,14 +157,12 @@ class _Round:
     async def _survive_faults(self, scale: float) -> None:
         """Freeze all devices for a while, and then restart the server. Both make them miss configurations."""
         async with self._measuring("outage"):
-            for group in self._groups:
-                group.process.send_signal(signal.SIGSTOP)
+            self._signal_devices(signal.SIGSTOP)
             for _ in range(PUSHES):
                 await asyncio.sleep(OUTAGE_SECONDS * scale / PUSHES)
                 await self._push()
         async with self._measuring("return"):
-            for group in self._groups:
-                group.process.send_signal(signal.SIGCONT)
+            self._signal_devices(signal.SIGCONT)
             await self._push_to_all()
         self.result["dropped"] = sum(connects > 1 for _, connects, _ in await self._report())
         await self._server.stop()
@@ -223,6 +223,10 @@ class _Round:
         job = job | {"concurrency": max(1, BOOTS // count), "processes": count}
         launches = (self._launch("devices", numbers=[*range(first, clients, count)], **job) for first in range(count))
         self._groups = await asyncio.gather(*launches)
+
+    def _signal_devices(self, number: int) -> None:
+        for group in self._groups:
+            group.process.send_signal(number)
 
     async def _ask(self, **request: Any) -> list[Figure]:
         return await asyncio.gather(*(group.request(request, 2 * TIMEOUT) for group in self._groups))

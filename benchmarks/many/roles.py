@@ -42,7 +42,9 @@ async def backend(job: dict[str, Any], io: WorkerIO) -> None:
     async def on_request(request: dict[str, Any]) -> dict[str, Any]:
         match request["do"]:
             case "push":
-                await client.publish(CONFIG, {"id": request["id"], "text": random_text(request["id"], 200)})
+                await client.publish(
+                    CONFIG, {"id": request["id"], "text": random_text(request["id"], request.get("size", 200))}
+                )
             case "watch":
                 watchers.append(asyncio.create_task(watch()))
             case "stall":

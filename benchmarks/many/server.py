@@ -113,6 +113,11 @@ class Server:
             topics = store.load().topics
         return sum(topics[name].first for name in self._history.topics)
 
+    def configure(self, line: str) -> None:
+        """Add a line to the config, for the next start."""
+        with (self._data / "config.toml").open("a") as config:
+            print(line, file=config)
+
     async def start(self) -> None:
         """Start the process, and wait until it accepts connections."""
         (ticket := self._data / "ticket").unlink(missing_ok=True)
