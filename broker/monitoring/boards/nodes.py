@@ -231,6 +231,12 @@ NODES: Final = Board(
                 text="Dials for whose handshakes a hub had no time. Their spokes try again.",
             ),
             Panel(
+                title="Waiting in the kernel",
+                unit="bytes",
+                queries=sum_by("broker_udp_receive_queue_bytes", "job"),
+                text="The memory of the datagrams that wait in the UDP socket's receive buffer.",
+            ),
+            Panel(
                 title="Dropped by the kernel",
                 unit="cps",
                 bad=0.001,
