@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Literal, final
 
 __all__ = [
-    "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FAILED", "FRAMES", "HEAD", "HUB_BATCH",
-    "NEIGHBOUR",
+    "ACTIVE", "BATCH", "CALLS", "CLOSED", "DATAGRAM", "DIAL_FAILED", "DRAINED", "FAILED", "FRAMES", "HEAD",
+    "HUB_BATCH", "NEIGHBOUR",
     "OPENED", "OPT_LEVEL", "SWARM_DRAINED", "TOPICS", "ConnectionStats", "Diagnostics", "Endpoint", "Frames", "Group",
     "Overview", "Relay", "Swarm", "Voucher", "arrived", "begin_batch", "compress", "compress_upload", "decode_pieces",
     "decompress", "drive", "end_batch", "event_hash", "fingerprints", "forget", "generate_secret", "hash_pieces",
@@ -30,6 +30,7 @@ CLOSED: Final[int]  # (CLOSED, conn: int, code: int | None, reason: str, remote:
 # truncated frame, 32 not admitted, 33 banned, 36 second stream, 37 no stream or first frame in time (or too many silent
 # peers), 39 frame too slow.
 DRAINED: Final[int]  # (DRAINED, conn: int) a lane that refused a send has capacity again
+ACTIVE: Final[int]  # (ACTIVE, conn: int, packets: int, acks: int)  see Endpoint.rest; the totals of a second ago
 DIAL_FAILED: Final[int]  # (DIAL_FAILED, token: int, kind: str, code: int | None, findings: list[tuple[str, str, str]])
 DATAGRAM: Final[int]  # (DATAGRAM, conn: int, payload: bytes)
 NEIGHBOUR: Final[int]  # (NEIGHBOUR, swarm: int, node_id: str, up: bool)
@@ -553,6 +554,9 @@ class Endpoint:
 
     def set_awaited(self, conns: Sequence[int]) -> None:
         """Probe these hub links whenever they are quiet, and no others. An idle one is otherwise listed 3 s later."""
+
+    def rest(self, conn: int) -> None:
+        """Ask for one ACTIVE item, within a second after a hub link carries stream data, loses a path or is silent."""
 
     def progress(self, conn: int) -> tuple[int, int, bool, int, int, int, int, int, float, bool] | None:
         """Return the fields of ``broker.protocol.stall.Progress`` for a connection's stream.

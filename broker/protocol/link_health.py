@@ -57,6 +57,7 @@ class Reading(NamedTuple):
         direct_bytes: The bytes received from all peers on direct paths. Only needed during a silence.
         has_swarm: Whether a gossip swarm would go on without the hub.
         has_other_hubs: Whether the spoke knows another hub.
+        is_awaited: Whether the spoke must notice a silence early, and so probes a quiet hub.
         has_moved: The result of `Action.LOOK_UP_HUB` if that has just ended, and otherwise None.
         network_is_back: Whether the machine has gained a route since the previous reading.
         network_is_new: Whether it has slept, or the connection was made without that route.
@@ -70,6 +71,7 @@ class Reading(NamedTuple):
     direct_bytes: int = 0
     has_swarm: bool = False
     has_other_hubs: bool = False
+    is_awaited: bool = False
     has_moved: bool | None = None
     network_is_back: bool = False
     network_is_new: bool = False
@@ -145,28 +147,42 @@ class LinkHealth:
         # Case 3 has two phases, which never overlap: the spoke seeks a way, and then probes it.
         self._outage: _Outage | None = None
         self._probe: _WayProbe | None = None
+        self._may_rest = False
         self.is_silent = False
         """Whether the hub had been silent for the timeout at the last poll."""
 
-    def next_poll(self, now: float) -> float:
-        """Return when `poll` is due next."""
+    def next_poll(self, now: float) -> float | None:
+        """Return when `poll` is due next, or None if not before the connection carries data, loses a path or is silent.
+
+        Polling an idle connection would take most of an idle device's CPU time.
+        """
+        if self._may_rest:
+            return None
         regular = now + POLL_INTERVAL
         return regular if self._probe is None else min(regular, self._probe.deadline)
 
+    def wake(self, now: float, packets: int, acks: int) -> None:
+        """End a rest, with the totals of packets and acknowledgements that had arrived a second ago."""
+        if self._may_rest:
+            self._stall.resume(now, packets, acks)
+            self._next_stall_check = now
+
     def poll(self, now: float, reading: Reading) -> list[Effect]:
         """Return what to do about ``reading``, in order. Nothing after a `Disconnect` counts."""
-        effects = self._check_stall(now, reading)
+        is_stall_checked = now >= self._next_stall_check and reading.progress is not None
+        effects = self._check_stall(now, reading) if is_stall_checked else []
         if self._can_dial:
             if self._probe is not None:
                 effects += self._check_probe(now, reading, self._probe)
             elif self._outage is not None:
                 effects += self._seek_way(now, reading, self._outage)
             effects += self._check_silence(now, reading)
+        is_busy = reading.is_awaited or reading.silence or effects or self._outage or self._probe
+        self._may_rest = is_stall_checked and self._stall.is_settled and not is_busy
         return effects
 
     def _check_stall(self, now: float, reading: Reading) -> list[Effect]:
-        if now < self._next_stall_check or reading.progress is None:
-            return []
+        assert reading.progress is not None
         self._next_stall_check = now + stall.POLL_INTERVAL - POLL_INTERVAL / 2  # a timer may fire a little early
         is_idle = not (reading.silence or reading.progress.awaits_acknowledgement)
         verdict = self._stall.poll(now, reading.progress, is_direct=reading.is_direct, is_idle=is_idle)

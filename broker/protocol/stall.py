@@ -121,6 +121,21 @@ class StallDetector:
         """The seconds for which packets have arrived since a write, without an acknowledgement or stream data."""
         return self._unheard or 0.0
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether polls change nothing until the stream carries data, a path is lost or an answer is overdue."""
+        if self._last is None or self._last[1].awaits_acknowledgement or self._write_age < RECENT_WRITE:
+            return False
+        has_sign = self._unreadable or self._moved or self._doubts_sending or self._at_probe
+        follows_outage = self._grace or self._lost_direct_path or self._silence >= MIN_OUTAGE
+        return not (has_sign or follows_outage) and self._unheard is None
+
+    def resume(self, now: float, packets: int, acks: int) -> None:
+        """Go on after a pause in the polls, as if the last had been on time and had read these totals."""
+        assert self._last is not None
+        self._last = now - POLL_INTERVAL, self._last[1]._replace(packets=packets, packet_acks=acks)
+        self._silence = MIN_OUTAGE - POLL_INTERVAL  # as in any wait for a keep-alive
+
     def poll(self, now: float, progress: Progress, *, is_direct: bool = False, is_idle: bool = False) -> Effect | None:
         """Check the connection for a stall, and return ``"ask"`` to send a probe, ``"leave"`` to disconnect, or None.
 

@@ -129,6 +129,7 @@ def attach(endpoint: ext.Endpoint, handler: Handler, swarms: SwarmHandler | None
         ext.FRAMES: handler.frames,
         ext.CLOSED: handler.closed,
         ext.DRAINED: handler.drained,
+        ext.ACTIVE: getattr(handler, "active", lambda *_: None),
         ext.DIAL_FAILED: dial_failed,
         ext.DATAGRAM: handler.datagram,
     }

@@ -87,6 +87,8 @@ mod _gossip_ext {
     #[pymodule_export]
     const DRAINED: u8 = inbox::DRAINED;
     #[pymodule_export]
+    const ACTIVE: u8 = inbox::ACTIVE;
+    #[pymodule_export]
     const DIAL_FAILED: u8 = inbox::DIAL_FAILED;
     #[pymodule_export]
     const DATAGRAM: u8 = inbox::DATAGRAM;

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 SETTLED = 12.0
 """Seconds after which the network reports of a connection that has become direct are paused."""
 MEASURED_UNTIL = 36.0
-"""Seconds after which the measurement ends. By then a metered spoke has usually abandoned its standby relay path."""
+"""Seconds after which the measurement ends. By then a metered spoke has usually abandoned its spare relay path."""
 WINDOW = 12.0
 OUTAGE = 8.0
 RECOVERY_TIMEOUT = 90.0
@@ -51,7 +51,7 @@ def test_idle_nodes_stay_within_their_traffic_budgets_and_recover_from_faults(tm
         def metered_rates():
             return lab.lines["subscriber-metered"].rates(time.monotonic() - WINDOW, time.monotonic())
 
-        # Only the relay's own pings are left. A late keep-alive can keep the standby path open for another 30 s.
+        # Only the relay's own pings are left. A late keep-alive can keep the spare path open for another 30 s.
         until(lambda: metered_rates()["relay"] < 50, RECOVERY_TIMEOUT, lambda: str(metered_rates()))
         assert lab.state("subscriber-metered") == ("direct", 1)
 

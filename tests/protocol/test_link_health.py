@@ -127,3 +127,28 @@ def test_a_spoke_that_is_dialled_gives_up_only_a_stalled_connection() -> None:
         progress = Progress(awaits_acknowledgement=True, packets=poll, packet_acks=poll)
         effects += [(poll / 2, one) for one in health.poll(poll / 2, Reading(progress, silence=poll))]
     assert effects == [(3, Action.PROBE_STALL), (6, STALLED)], "stalls are checked once a second"
+
+
+def test_a_link_rests_once_its_last_write_is_old_unless_it_is_awaited() -> None:
+    def first_rest(**more: bool) -> int | None:
+        health = LinkHealth(TIMEOUT)
+        for second in range(30):
+            progress = IDLE._replace(packets=second, packet_acks=second, unanswered=min(second, 1))
+            health.poll(second, Reading(progress, **more))
+            if second and health.next_poll(second) is None:
+                return second
+        return None
+
+    assert first_rest() == 11
+    assert first_rest(is_awaited=True) is None
+
+
+def test_acknowledgements_during_a_rest_do_not_vouch_for_the_write_that_ends_it() -> None:
+    health = LinkHealth(TIMEOUT)
+    health.poll(0, Reading(IDLE._replace(path=1)))
+    assert health.next_poll(0) is None
+    health.wake(101, packets=100, acks=20)
+    for second in range(101, 107):
+        assert not health.is_silent
+        health.poll(second, Reading(IDLE._replace(packets=second, packet_acks=20, unanswered=1, path=1)))
+    assert health.is_silent

@@ -16,7 +16,7 @@ from typing import Any
 from broker.discovery.resolver import ResolveError, last_answer, resolve
 from broker.discovery.routes import NetworkWatch
 from broker.errors import TicketError
-from broker.protocol.link_health import STALLED, Action, Disconnect, LinkHealth, Reading
+from broker.protocol.link_health import POLL_INTERVAL, STALLED, Action, Disconnect, LinkHealth, Reading
 from broker.protocol.stall import PROBE_PADDING, Progress
 from broker.runtime.clock import Alarm
 from broker.spoke.component import Component, ConnectedHub
@@ -76,7 +76,14 @@ class HealthWatch(Component):
             self._answers = {host: last_answer(host) for host in link.hubs.nth(0).hosts}
         self._routes = read().routes if (read := link.network_reader()) is not None else frozenset()
         self._health = LinkHealth(link.options.idle_timeout, can_dial=self._ticket is not None)
-        self._alarm.set(self._health.next_poll(link.clock.monotonic()))
+        self._alarm.set(link.clock.monotonic() + POLL_INTERVAL)
+
+    def on_hub_active(self, packets: int, acks: int) -> None:
+        """Handle the end of the connection's rest. The arguments are those of `LinkHealth.wake`."""
+        if self._health is not None:
+            now = self._link.clock.monotonic()
+            self._health.wake(now, packets, acks)
+            self._poll(now)
 
     def on_hub_disconnected(self) -> None:
         self._health = None
@@ -94,7 +101,10 @@ class HealthWatch(Component):
         health = self._health
         assert health is not None
         effects = health.poll(now, self._read(has_moved))
-        self._alarm.set(health.next_poll(now))
+        if (due := health.next_poll(now)) is not None:
+            self._alarm.set(due)
+        elif link.endpoint is not None and link.conn is not None:
+            link.endpoint.rest(link.conn)
         for effect in effects:
             match effect:
                 case Action.REPORT_SILENCE:
@@ -139,6 +149,7 @@ class HealthWatch(Component):
             direct_bytes=endpoint.counters()["direct_bytes_in"] if silence else 0,
             has_swarm=has_swarm,
             has_other_hubs=link.hubs.may_have_other_hubs,
+            is_awaited=is_awaited,
             has_moved=has_moved,
             network_is_back=is_back,
             network_is_new=self._network_is_new,

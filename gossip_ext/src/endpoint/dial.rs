@@ -15,6 +15,7 @@ use crate::endpoint::findings::Watch;
 use crate::endpoint::state::EndpointState;
 use crate::net::handshake::Handshake;
 use crate::net::open::{Opened, open};
+use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::relay::diagnosis::display_url;
 use crate::runtime::inbox::{Finding, Item};
@@ -41,6 +42,8 @@ pub async fn dial(
     let target = describe(&addr);
     let addr = state.with_current_relay_urls(addr);
     let watch = state.dials.watch(&addr);
+    // A network cannot pick out the knocks that go through a relay.
+    let needs_trial = profile == Profile::HubLink && addr.relay_urls().next().is_none();
     let Some(socket) = core.sockets.current() else {
         return; // The endpoint closed after the dial was requested, so nobody waits for the result.
     };
@@ -77,6 +80,10 @@ pub async fn dial(
                 decoder,
             };
             if open(core, number, opened, Some(token)) {
+                if needs_trial && let Some(address) = paths::direct_address(&quic.paths()) {
+                    let (knocker, peer) = (state.knocker.clone(), quic.remote_id());
+                    tokio::spawn(async move { knocker.try_out(peer, address).await });
+                }
                 return;
             }
             let close = close::going_away();
@@ -95,8 +102,8 @@ pub async fn dial(
     });
 }
 
-/// Returns when a peer answers a knock, at the given addresses or at those that a lookup finds. It also returns if a
-/// relay turns the knocks away, since only a handshake can tell more then.
+/// Returns when a peer answers a knock, at the given addresses or at those that a lookup finds. It also returns if
+/// knocks do not get through, since only a handshake can tell more then.
 async fn wait_until_running(state: &EndpointState, socket: &iroh::Endpoint, addr: &EndpointAddr) {
     let knock = async |addr: EndpointAddr| {
         let pauses = KNOCK_PAUSES.map(Duration::from_secs);

@@ -2,8 +2,11 @@
 //!
 //! iroh sends no packets of ours, so knocks leave through *routes* of their own: a UDP socket for each IP family, and a
 //! connection to each relay. All knocks of an endpoint share them, and a route that is not used closes.
+//!
+//! A firewall may pass handshakes and drop knocks. So a peer that is known to run is knocked at once (`Knocker::try_out`),
+//! and until it has answered, the lack of an answer means nothing.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -36,6 +39,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const PING_AFTER: Duration = Duration::from_secs(20);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The pauses between the knocks of a trial, and its length. They outlast the losses at a hub whose fleet returns.
+const TRIAL_PAUSES: [Duration; 5] = [Duration::from_secs(8); 5];
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(45);
+
 /// The longest packet that is read. An answer has about 30 bytes.
 const MAX_ANSWER_BYTES: usize = 128;
 
@@ -44,8 +51,8 @@ const MAX_ANSWER_BYTES: usize = 128;
 pub enum Reply {
     /// A QUIC endpoint has answered.
     Answered,
-    /// A relay does not let the knocker in, so the peer may be running although it does not answer.
-    TurnedAway,
+    /// Knocks cannot tell whether the peer runs, because a relay turns them away or the network drops them.
+    Unknown,
 }
 
 /// The inquiries in progress.
@@ -95,6 +102,8 @@ pub struct Knocker {
     prober: Option<Arc<Prober>>,
     inquiries: Arc<Inquiries>,
     routes: Mutex<HashMap<RouteKey, Route>>,
+    /// The peers whose last trial has had no answer.
+    unreached: Mutex<HashSet<PublicKey>>,
 }
 
 impl Knocker {
@@ -105,6 +114,7 @@ impl Knocker {
             prober,
             inquiries: Arc::default(),
             routes: Mutex::default(),
+            unreached: Mutex::default(),
         }
     }
 
@@ -115,6 +125,25 @@ impl Knocker {
         peer: &EndpointAddr,
         pauses: impl IntoIterator<Item = Duration>,
     ) -> Reply {
+        if peer.relay_urls().next().is_none() && lock(&self.unreached).contains(&peer.id) {
+            return Reply::Unknown;
+        }
+        self.ask(peer, pauses).await
+    }
+
+    /// Finds out whether knocks reach a peer at an address where it has just completed a handshake.
+    pub async fn try_out(&self, peer: PublicKey, address: SocketAddr) {
+        lock(&self.unreached).insert(peer);
+        let at = EndpointAddr::new(peer).with_ip_addr(address);
+        if timeout(TRIAL_TIMEOUT, self.ask(&at, TRIAL_PAUSES))
+            .await
+            .is_ok()
+        {
+            lock(&self.unreached).remove(&peer);
+        }
+    }
+
+    async fn ask(&self, peer: &EndpointAddr, pauses: impl IntoIterator<Item = Duration>) -> Reply {
         let (inquiry, reply) = Inquiry::begin(&self.inquiries);
         let knocks = async {
             self.knock(inquiry.nonce, peer);
@@ -125,7 +154,7 @@ impl Knocker {
             std::future::pending().await
         };
         let reply = n0_future::future::or(reply, knocks).await;
-        reply.unwrap_or(Reply::TurnedAway) // the sender goes only with the inquiry
+        reply.unwrap_or(Reply::Unknown) // the sender goes only with the inquiry
     }
 
     /// Closes the routes.
@@ -234,7 +263,7 @@ async fn run_relay(
         Err(fault) if matches!(fault.cause, Cause::Refused | Cause::Certificate) => {
             knocks.close();
             while let Some(knock) = knocks.recv().await {
-                inquiries.end(knock.nonce, Reply::TurnedAway);
+                inquiries.end(knock.nonce, Reply::Unknown);
             }
             return None;
         }

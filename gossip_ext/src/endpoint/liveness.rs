@@ -5,7 +5,7 @@
 //! apart: the peer's UDP port is closed, or the peer answers a new handshake and not this connection.
 //!
 //! A handshake takes the connection's own path, which a knock cannot, but costs kilobytes. So it is repeated only when
-//! the peer has answered a knock.
+//! the peer has answered a knock, or knocks cannot tell.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -69,7 +69,9 @@ pub async fn run(state: Weak<EndpointState>) {
         let mut running = std::mem::take(&mut investigations);
         let awaited = lock(&core.awaited);
         for link in core.links() {
-            if link.profile == Profile::HubLink && link.check_silence(awaited.contains(&link.id)) {
+            if link.profile == Profile::HubLink
+                && link.check(&core.inbox, awaited.contains(&link.id))
+            {
                 let task = running.remove(&link.id).unwrap_or_else(|| {
                     let task =
                         investigate(Arc::downgrade(&state), link.clone(), port_tests.clone());
@@ -147,7 +149,7 @@ async fn wait_for_answer(state: &Weak<EndpointState>, link: &Arc<Link>) {
         sleep(CHECK_INTERVAL / 4).await;
         let direct = link.direct_address().map(TransportAddr::Ip);
         let relayed = loss::current_relay(link).map(TransportAddr::Relay);
-        wait_for_knock(state, link, direct.into_iter().chain(relayed)).await;
+        knock(state, link, direct.into_iter().chain(relayed)).await;
     }
 }
 
@@ -157,23 +159,23 @@ async fn wait_for_answer_elsewhere(state: &Weak<EndpointState>, link: &Arc<Link>
     let relays = state.upgrade().and_then(|state| state.relays.clone());
     let mut others = relays.map(|relays| relays.urls()).unwrap_or_default();
     others.retain(|url| Some(url) != loss::current_relay(link).as_ref());
-    wait_for_knock(state, link, others.into_iter().map(TransportAddr::Relay)).await;
+    if knock(state, link, others.into_iter().map(TransportAddr::Relay)).await == Reply::Unknown {
+        pending().await
+    }
 }
 
-/// Returns when the peer answers a knock at one of these addresses.
-async fn wait_for_knock(
+/// Knocks at these addresses of the peer until there is a reply.
+async fn knock(
     state: &Weak<EndpointState>,
     link: &Link,
     addresses: impl IntoIterator<Item = TransportAddr>,
-) {
+) -> Reply {
     let Some(knocker) = state.upgrade().map(|state| state.knocker.clone()) else {
         return pending().await;
     };
     let peer = EndpointAddr::from_parts(link.peer, addresses);
     let pauses = repeat_n(CHECK_INTERVAL, EAGER_KNOCKS).chain(repeat(LATE_KNOCK_INTERVAL));
-    if knocker.wait_for(&peer, pauses).await == Reply::TurnedAway {
-        pending().await
-    }
+    knocker.wait_for(&peer, pauses).await
 }
 
 /// Returns whether a peer answers a handshake for a protocol that nobody serves. Its refusal is one packet, needs no

@@ -18,7 +18,7 @@ use crate::net::paths;
 use crate::net::quic::Profile;
 use crate::net::receive_window::ReceiveWindow;
 use crate::runtime::counters::{Counter, Counters};
-use crate::runtime::inbox::InboxShare;
+use crate::runtime::inbox::{Inbox, InboxShare, Item};
 use crate::runtime::lock;
 use crate::runtime::writers::{self, Writer};
 use crate::wire::close::{self, Close, CloseInfo};
@@ -112,6 +112,11 @@ pub struct Link {
 #[derive(Debug, Default)]
 struct Activity {
     silence: Silence,
+    /// The packets and acknowledgements that had arrived at the last check.
+    heard: (u64, u64),
+    /// The frames that end a rest, as sent and received when the last one ended.
+    frames: [u64; 2],
+    is_resting: bool,
     direct_address: Option<SocketAddr>,
     /// The addresses that the peer has listed as its own.
     peer_addresses: Vec<SocketAddr>,
@@ -293,8 +298,8 @@ impl Link {
         self.quic.stats().udp_rx.datagrams
     }
 
-    /// Makes a check of the silence, and returns whether the connection counts as silent.
-    pub fn check_silence(&self, is_awaited: bool) -> bool {
+    /// Makes a check of the silence, and returns whether the connection counts as silent. Ends a rest if it is due.
+    pub fn check(&self, inbox: &Inbox, is_awaited: bool) -> bool {
         let stats = self.quic.stats();
         let sent = &stats.frame_tx;
         let questions =
@@ -303,7 +308,26 @@ impl Link {
         if (activity.silence).check(stats.udp_rx.datagrams, questions, is_awaited) {
             self.probe();
         }
-        activity.silence.duration().is_some()
+        let is_silent = activity.silence.duration().is_some();
+        let heard = &stats.frame_rx;
+        let totals = (stats.udp_rx.datagrams, heard.acks + heard.path_acks);
+        let (packets, acks) = std::mem::replace(&mut activity.heard, totals);
+        let frames = [sent, heard].map(|one| one.stream + one.path_abandon);
+        if activity.is_resting && (is_silent || frames != activity.frames) {
+            (activity.is_resting, activity.frames) = (false, frames);
+            let conn = self.id;
+            inbox.push(Item::Active {
+                conn,
+                packets,
+                acks,
+            });
+        }
+        is_silent
+    }
+
+    /// Asks for `Item::Active` at the next check that finds stream data, an abandoned path or a silence.
+    pub fn rest(&self) {
+        lock(&self.activity).is_resting = true;
     }
 
     /// Sends a packet that the peer must acknowledge.

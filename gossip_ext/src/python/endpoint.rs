@@ -478,6 +478,12 @@ impl Endpoint {
         *lock(&self.core.awaited) = conns.into_iter().collect();
     }
 
+    fn rest(&self, conn: u64) {
+        if let Some(link) = self.core.link(conn) {
+            link.rest();
+        }
+    }
+
     fn progress(&self, conn: u64) -> Option<Progress> {
         let link = self.core.link(conn)?;
         (!link.inbox.is_full()).then(|| link.flight.progress(&link.quic))

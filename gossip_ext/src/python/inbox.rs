@@ -33,6 +33,8 @@ pub const HUB_BATCH: u8 = 9;
 pub const SWARM_DRAINED: u8 = 10;
 /// Item kind: the endpoint has failed, and must be closed.
 pub const FAILED: u8 = 11;
+/// Item kind: something has happened on a hub link that was resting.
+pub const ACTIVE: u8 = 12;
 
 /// Removes items from the inbox and returns them as a list of tuples.
 pub fn drain<'py>(inbox: &Inbox, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
@@ -67,6 +69,11 @@ fn convert(py: Python<'_>, item: Item) -> PyResult<Bound<'_, PyTuple>> {
         }
         Item::Failed(reason) => (FAILED, reason).into_pyobject(py),
         Item::Drained { conn } => (DRAINED, conn).into_pyobject(py),
+        Item::Active {
+            conn,
+            packets,
+            acks,
+        } => (ACTIVE, conn, packets, acks).into_pyobject(py),
         Item::DialFailed {
             token,
             kind,

@@ -149,6 +149,15 @@ pub enum Item {
         /// The connection's id.
         conn: u64,
     },
+    /// Something has happened on a hub link that was resting.
+    Active {
+        /// The connection's id.
+        conn: u64,
+        /// The packets that had arrived at the check before.
+        packets: u64,
+        /// The acknowledgements that had arrived then.
+        acks: u64,
+    },
     /// A dial failed.
     DialFailed {
         /// The dial's token.

@@ -49,3 +49,22 @@ async def test_a_hub_is_found_through_a_network_that_drops_knocks(monkeypatch):
         await until(lambda: KNOCK in proxy.dropped)
         proxy.cut = False
         await until(lambda: spoke.connected)
+
+
+async def test_a_spoke_whose_knocks_never_reached_its_hub_returns_without_them(monkeypatch):
+    """Otherwise it would return after minutes, and a hub that has restarted would publish its will."""
+    monkeypatch.setattr("broker.spoke.link.dialler.MIN_BLIND_INTERVAL", 3_600)
+    async with (
+        a_hub(bind=IPV6, limits={"idle_timeout": 1}) as hub,
+        cuttable(hub.ticket) as (proxy, ticket),
+        unstarted() as spoke,
+    ):
+        proxy.min_size = KNOCK + 1
+        spoke.start(ticket)
+        await until(lambda: spoke.connected and KNOCK in proxy.dropped)
+        proxy.cut = True
+        await until(lambda: not spoke.connected)
+        proxy.dropped.clear()
+        await until(lambda: sum(size >= HANDSHAKE for size in proxy.dropped) > 20)  # more than one dial sends
+        proxy.cut = False
+        await until(lambda: spoke.connected)

@@ -15,6 +15,7 @@ import pytest
 from broker import Hub, SpokeOptions, connect
 from broker import _gossip_ext as ext
 from broker.config import LimitsConfig
+from broker.protocol.link_health import LinkHealth
 from broker.protocol.ticket import Ticket
 from tests.faults.hub_process import hub_process
 from tests.rig import a_hub, serving, until
@@ -48,6 +49,21 @@ async def test_a_call_outlasts_a_silence_that_is_longer_than_the_idle_timeout(me
         proxy.cut = False
         assert await call == 1
         assert (device.counts()["connects"], longest_silence(hub)) == (1, 0)
+
+
+async def test_an_idle_spoke_stops_polling_its_connection_and_still_notices_a_silence(monkeypatch):
+    due = []
+    next_poll = LinkHealth.next_poll
+    monkeypatch.setattr(LinkHealth, "next_poll", lambda *args: due.append(next_poll(*args)) or due[-1])
+    async with (
+        a_hub(bind=IPV6) as hub,
+        cuttable(hub.ticket) as (proxy, ticket),
+        connect(ticket, options=IPV4_ONLY) as spoke,
+    ):
+        await until(lambda: due.count(None) >= 2)  # the first rest ends because of the registration
+        assert spoke.trouble() is None
+        proxy.cut = True
+        await until(spoke.trouble)
 
 
 @pytest.mark.parametrize(
