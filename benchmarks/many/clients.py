@@ -82,7 +82,7 @@ class OurClient(Client):
         secret = keys.load(job["key"]) if self.is_backend else device_secret(self.name)
         # The backend reconnects eagerly, so that its own backoff does not count as the devices'.
         eager: dict[str, Any] = {"backoff_most": 0.2, "dial_timeout": 2} if self.is_backend else {}
-        options = SpokeOptions(hub_ca=job["ca"], **eager)
+        options = SpokeOptions(hub_ca=job["ca"], **eager, **job.get("options", {}))
         will = Will(f"sales.{self.name}", WILL) if job.get("wills") else None
         self._spoke = await connect(
             job["address"], name=self.name, secret=secret, options=options, will=will, timeout=TIMEOUT

@@ -39,6 +39,8 @@ DOWN_SECONDS = 400.0, 600.0
 """How long a server is down before the measurement, and in it. That holds one of a spoke's dials without a knock."""
 BURST = 25, 4_000
 """The events of a burst, and the bytes of each."""
+BURST_IDLE_TIMEOUT = 15.0
+"""Gives gossip links the rarest keep-alive. With the default, those of 1,000 idle spokes take two cores."""
 DAY = 86_400
 MOSQUITTO_BACKLOG = 100
 MAX_BACKLOG = Path("/proc/sys/net/core/somaxconn")
@@ -77,6 +79,8 @@ class Crowd(Round):
         job = await server.invite(self._case.clients)
         self._backend = await self._launch("backend", **server.job)
         await self._push()
+        if Phase.BURST in phases:
+            job |= {"options": {"idle_timeout": BURST_IDLE_TIMEOUT}}
         await self._launch_devices(job | {"wills": wills, "like_spoke": True, "keep_alive": int(IDLE_SECONDS)})
         async with self._measuring("connect", pings=False), self._counting("connect"):
             await self._ask(do="boot")
