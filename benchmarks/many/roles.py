@@ -8,6 +8,7 @@ import logging
 import math
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -93,6 +94,8 @@ async def devices(job: dict[str, Any], io: WorkerIO) -> None:
     gc.disable()  # one collection over thousands of clients would count as a delay of the server
     _share_priority(job["processes"])
     logging.disable(logging.ERROR)
+    if job.get("like_spoke"):  # aiomqtt connects in a thread, and the default six would make devices wait for others
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(job["numbers"])))
     slots, fleet = asyncio.Semaphore(job["concurrency"]), [_Device(job, number) for number in job["numbers"]]
 
     async def on_request(request: dict[str, Any]) -> dict[str, Any]:
