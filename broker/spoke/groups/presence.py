@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass
@@ -92,6 +93,11 @@ class PresenceAnnouncer(Component):
         self.crashed = False
         """Whether the program has crashed. If set before the spoke is closed, the close is not announced, and the hub
         publishes the spoke's last will."""
+
+    @property
+    def delay(self) -> float:
+        """The seconds for which the spoke may be disconnected before it counts as offline."""
+        return math.inf if self._presence is None else self._presence.after
 
     @property
     def close_reason(self) -> str | None:

@@ -31,6 +31,7 @@ from broker.errors import Closed, ConnectError, ConnectionLost, Unreachable
 from broker.protocol.backoff import backoff_delay
 from broker.protocol.dial_findings import DialFinding, Fact, describe, facts_of, findings_of, is_turned_away
 from broker.protocol.ticket import ClusterAddress, Ticket
+from broker.protocol.timeouts import RECONNECT_TIME
 from broker.runtime.clock import Clock, Timer
 from broker.runtime.ffi import explain
 from broker.runtime.files import FileWatcher
@@ -168,11 +169,17 @@ class MemberSearch:
 
 
 class HubDialler:
-    """Dials a link's hubs whenever it has no connection. ``is_urgent`` returns whether the backoff must stay short."""
+    """Dials a link's hubs whenever it has no connection.
 
-    def __init__(self, link: _Link, is_urgent: Callable[[], bool]) -> None:
+    Args:
+        is_urgent: Returns whether the backoff must stay short.
+        will_delay: Returns the seconds after which a hub calls this spoke offline; infinite if it has no presence.
+    """
+
+    def __init__(self, link: _Link, is_urgent: Callable[[], bool], will_delay: Callable[[], float]) -> None:
         self._link = link
         self._is_urgent = is_urgent
+        self._will_delay = will_delay
         self._dials: dict[int, _Dial] = {}
         """The dials in progress, by token."""
         self._dial_counts = Counter[str]()
@@ -298,6 +305,7 @@ class HubDialler:
         attempt = 0
         tried: set[str] = set()
         lost: str | None = None
+        has_answered = False
         if (search := self._search_members()) is not None:
             await self._wait(MEMBER_LIST_WAIT, lambda: search.has_answer)
         while True:
@@ -320,9 +328,12 @@ class HubDialler:
                 if (ticket := link.hubs.find(node_id)) is not None:
                     await self._dial(ticket)
             if link.conn is not None:
-                if await self._wait_for_disconnect():
+                is_stable = await self._wait_for_disconnect()
+                if is_stable or not has_answered:  # the backoff for a hub that was away ends when it is back
                     attempt = 0
+                if is_stable:
                     tried = set()
+                has_answered = not is_stable
                 lost = link.hub_node_id
                 tried.add(link.hub_node_id)
             if len(link.hubs) > 1 and not tried.issuperset(link.hubs.dial_order()):
@@ -411,7 +422,8 @@ class HubDialler:
     def _goes_blind(self, node_id: str, now: float) -> bool:
         """Return whether the dial of a hub that begins now is a blind one, and record that."""
         last, interval = self._blind_dials.get(node_id, (-math.inf, MIN_BLIND_INTERVAL / 2))
-        if is_due := now >= last + interval:
+        # Where knocks are dropped, a longer interval would bring the spoke back after its will.
+        if is_due := now >= last + min(interval, self._will_delay() - RECONNECT_TIME):
             self._blind_dials[node_id] = now, min(2 * interval, MAX_BLIND_INTERVAL)
         return is_due
 

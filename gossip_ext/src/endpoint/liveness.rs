@@ -5,7 +5,7 @@
 //! apart: the peer's UDP port is closed, or the peer answers a new handshake and not this connection.
 //!
 //! A handshake takes the connection's own path, which a knock cannot, but costs kilobytes. So it is repeated only when
-//! the peer has answered a knock, or knocks cannot tell.
+//! the peer has answered a knock, or knocks cannot tell, and otherwise rarely.
 
 use std::collections::HashMap;
 use std::future::pending;
@@ -48,6 +48,14 @@ const RECOVERY_TIME: Duration = Duration::from_millis(1_500);
 /// How long one handshake is tried. QUIC repeats its first packet after 1, 3 and 6 s, and then ever more rarely.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// How long knocks stand in for the handshake, since a network may drop only them. The spoke must still be back before a
+/// restarted hub publishes its will (`RECONNECT_TIME` in broker/protocol/timeouts.py).
+const MAX_KNOCKING_TIME: Duration = Duration::from_secs(25);
+
+/// The checks after which a link without a path is given up. That happens when each end has abandoned a different one,
+/// and the peer's packets may then keep the connection open although nothing can be sent.
+const MAX_PATHLESS_CHECKS: u32 = 5;
+
 /// The number of knocks that are a second apart, and the time between later ones.
 const EAGER_KNOCKS: usize = 30;
 const LATE_KNOCK_INTERVAL: Duration = Duration::from_secs(5);
@@ -57,6 +65,7 @@ pub async fn run(state: Weak<EndpointState>) {
     let mut checks = interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut investigations = HashMap::new();
+    let mut pathless = HashMap::new();
     let port_tests = Arc::new(Semaphore::new(MAX_PORT_TESTS));
     loop {
         checks.tick().await;
@@ -67,11 +76,20 @@ pub async fn run(state: Weak<EndpointState>) {
         }
         // An investigation that is not carried over ends, because its connection has spoken or ended.
         let mut running = std::mem::take(&mut investigations);
+        let were_pathless = std::mem::take(&mut pathless);
         let awaited = lock(&core.awaited);
         for link in core.links() {
-            if link.profile == Profile::HubLink
-                && link.check(&core.inbox, awaited.contains(&link.id))
-            {
+            if link.profile != Profile::HubLink {
+                continue;
+            }
+            if !link.incoming && link.quic.paths().is_empty() {
+                let checks = were_pathless.get(&link.id).unwrap_or(&0) + 1;
+                pathless.insert(link.id, checks);
+                if checks == MAX_PATHLESS_CHECKS {
+                    link.give_up("idle timeout: the connection has no path left");
+                }
+            }
+            if link.check(&core.inbox, awaited.contains(&link.id)) {
                 let task = running.remove(&link.id).unwrap_or_else(|| {
                     let task =
                         investigate(Arc::downgrade(&state), link.clone(), port_tests.clone());
@@ -149,7 +167,8 @@ async fn wait_for_answer(state: &Weak<EndpointState>, link: &Arc<Link>) {
         sleep(CHECK_INTERVAL / 4).await;
         let direct = link.direct_address().map(TransportAddr::Ip);
         let relayed = loss::current_relay(link).map(TransportAddr::Relay);
-        knock(state, link, direct.into_iter().chain(relayed)).await;
+        let knocks = knock(state, link, direct.into_iter().chain(relayed));
+        let _ = timeout(MAX_KNOCKING_TIME, knocks).await;
     }
 }
 

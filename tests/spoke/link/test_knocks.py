@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from broker import Spoke
+from broker import Spoke, Will
 from broker.protocol.ticket import Ticket
 from tests.rig import a_hub, until
 from tests.spoke.link.outage_rig import IPV4_ONLY, IPV6, cuttable
@@ -17,8 +17,8 @@ OPTIONS = replace(IPV4_ONLY, dial_timeout=0.5, backoff_most=0.05)
 
 
 @asynccontextmanager
-async def unstarted():
-    spoke = Spoke(options=OPTIONS)
+async def unstarted(**settings):
+    spoke = Spoke(options=OPTIONS, **settings)
     try:
         yield spoke
     finally:
@@ -52,7 +52,6 @@ async def test_a_hub_is_found_through_a_network_that_drops_knocks(monkeypatch):
 
 
 async def test_a_spoke_whose_knocks_never_reached_its_hub_returns_without_them(monkeypatch):
-    """Otherwise it would return after minutes, and a hub that has restarted would publish its will."""
     monkeypatch.setattr("broker.spoke.link.dialler.MIN_BLIND_INTERVAL", 3_600)
     async with (
         a_hub(bind=IPV6, limits={"idle_timeout": 1}) as hub,
@@ -68,3 +67,12 @@ async def test_a_spoke_whose_knocks_never_reached_its_hub_returns_without_them(m
         await until(lambda: sum(size >= HANDSHAKE for size in proxy.dropped) > 20)  # more than one dial sends
         proxy.cut = False
         await until(lambda: spoke.connected)
+
+
+async def test_a_spoke_with_a_will_does_not_rely_on_knocks():
+    """If a network dropped them, the spoke would return after the hub has published its will."""
+    async with a_hub(bind=IPV6) as hub, cuttable(hub.ticket) as (proxy, ticket), unstarted(will=Will("gone")) as spoke:
+        proxy.cut = True
+        spoke.start(ticket)
+        await until(lambda: len(proxy.dropped) > 20)
+        assert KNOCK not in proxy.dropped
