@@ -40,7 +40,7 @@ DOWN_SECONDS = 400.0, 600.0
 BURST = 25, 4_000
 """The events of a burst, and the bytes of each."""
 BURST_IDLE_TIMEOUT = 15.0
-"""Gives gossip links the rarest keep-alive. With the default, those of 1,000 idle spokes take two cores."""
+"""Gives gossip links the rarest keep-alive. With the default, 1,000 idle members can take two cores."""
 DAY = 86_400
 MOSQUITTO_BACKLOG = 100
 MAX_BACKLOG = Path("/proc/sys/net/core/somaxconn")

@@ -43,6 +43,14 @@ async def test_the_newest_connection_does_not_wait_for_a_crowd_and_all_are_serve
     assert "probe" in port.served[:ACCEPT_BATCH]
 
 
+async def test_a_server_whose_batches_are_slow_serves_one_connection_at_a_time(port, monkeypatch):
+    monkeypatch.setattr(acceptor, "BATCH_SECONDS", 0)
+    for name in range(CROWD):
+        port.send(name)
+    await until(lambda: len(port.served) == CROWD)
+    assert port.served == [str(name) for name in reversed(range(CROWD))]
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a hang-up before the data is read")
 async def test_a_waiting_client_that_hangs_up_is_served_only_if_it_has_posted(port):
     port.send("oldest")
