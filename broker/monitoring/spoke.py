@@ -79,7 +79,7 @@ CONNECTED_HELP: Final = (
 )
 READY_HELP: Final = (
     "1 while this spoke can take all its work, and 0 while it is starting, disconnected or draining, or the hub "
-    "refuses one of its operations or handlers. With several spokes, 1 while all open ones are ready."
+    "is silent or refuses one of its operations or handlers. With several spokes, 1 while all open ones are ready."
 )
 
 DIRECT_HELP: Final = {
