@@ -153,10 +153,10 @@ def test_a_killed_benchmark_leaves_no_process(system, server, tmp_path):
     assert left == []
 
 
-@pytest.mark.parametrize("arguments", ["iroh idle outage return burst", "websocket return", "mosquitto down"])
+@pytest.mark.parametrize("arguments", ["iroh idle outage return", "iroh burst", "websocket return", "mosquitto down"])
 def test_a_small_crowd_goes_through_its_phases(arguments):
     options = "--devices 4 --scale 0.005 --share 0.5 --wills"
     command = [sys.executable, "-m", "benchmarks.many.crowd", *arguments.split(), *options.split()]
     figures = json.loads(subprocess.check_output(command, cwd=ROOT))
-    assert 1 < figures["connect_kb"] < 22
+    assert 1 < figures["connect_kb"] < (100 if "burst" in arguments else 22)  # which includes joining its swarm
     assert (figures["missing"], figures["wills"]) == (0, 0)
